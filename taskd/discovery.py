@@ -186,7 +186,7 @@ class Discovery:
         self._has_logged_other_cluster = False  # a cluster with another key or name was found
 
     async def run(self) -> None:
-        """Announce and listen until canceled, restarting whenever addresses or interfaces change."""
+        """Announce and listen until cancelled, restarting whenever addresses or interfaces change."""
         retry_s = RESCAN_S
         while True:
             try:
@@ -289,9 +289,9 @@ class Discovery:
         )
 
     def _on_change(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
-        """Handle an mDNS event: forget a withdrawn announcement's addresses, or resolve a new or changed one.
+        """Handle an mDNS event: drop a withdrawn announcement's hint, or resolve a new or changed one.
 
-        Announcements are untrusted, so the numbers of names and concurrent lookups are limited.
+        Announcements are untrusted, so names and concurrent lookups are limited.
         """
         if state_change is ServiceStateChange.Removed:
             node_id = self._ids_by_name.pop(name, None)

@@ -99,9 +99,9 @@ def without_private_output(row: TaskRow, request: ApiRequest) -> TaskRow:
 
 
 async def find_callers_command(request: ApiRequest, service: Service) -> TaskRow:
-    """Find the task in the request path, for a request that accesses its directory or runs a process in it.
+    """Find the task in the request path, which must be a single command owned by the caller.
 
-    It must be a single command owned by the caller. Raises Forbidden, Conflict, and the errors of `find_row`.
+    Raises Forbidden, Conflict, and the errors of `find_row`.
     """
     row = await find_row(request, service)
     if reason := forbidden_reason(row, request):
@@ -165,11 +165,10 @@ async def query_directory_states(
     should_remove: bool = False,
     should_protect: bool = False,
 ) -> dict[DirectoryId, KnownState]:
-    """Ask the workers, concurrently, whether they still have these task directories.
+    """Query the workers concurrently for whether they still have these task directories.
 
-    `directories` maps each directory to its worker's node ID. With `should_remove`, the workers also delete those that
-    are not in use (state "kept"). With `should_protect`, they protect them from eviction as unsaved work, because a
-    retry needs them.
+    `directories` maps each directory to its worker's node ID. With `should_remove`, the workers also delete those not
+    in use (state "kept"). With `should_protect`, they protect them from eviction as unsaved work.
     """
     states: dict[DirectoryId, KnownState] = dict.fromkeys(directories, "unreachable")
     by_worker = defaultdict[int, list[DirectoryId]](list)

@@ -51,10 +51,10 @@ class JobViews:
         return self._view(row, decode_spec(row.spec), decode_record(row.record))
 
     def unmaterialized_view(self, array: TaskRow, materialized: Iterable[int]) -> list[JobView]:
-        """Return one Slurm job view that stands for all of an array's tasks without a row yet, in a list, or [].
+        """Return a list with one view for all of an array's unmaterialized tasks, or [] if there are none.
 
-        The leader creates (materializes) the rows of a large array gradually, but `squeue` must still show those tasks.
-        `materialized` has indexes of tasks that do have a row, including all unfinished and cancelled ones.
+        The leader materializes a large array gradually. `materialized` has indexes of tasks that do have a row,
+        including all unfinished and cancelled ones.
         """
         spec = decode_spec(array.spec)
         assert spec.array is not None
@@ -72,10 +72,7 @@ class JobViews:
         return [replace(view, wait_reason="ArrayTasks") if is_throttled_by_array else view]
 
     def _view(self, row: TaskRow, spec: TaskSpec, record: Record) -> JobView:
-        """Convert a Slurm job's row to what `squeue` and `sacct` show.
-
-        Only the owner and administrators see its environment variables.
-        """
+        """Build a Slurm job's view. Only the owner and administrators see its environment variables."""
         state = TaskState(row.state)
         # A job that is waiting to run again shows nothing from its previous attempt.
         is_between_attempts = not state.is_final and record.active_attempt is None

@@ -94,10 +94,7 @@ def _route_types(route: Route) -> list[Any]:
 
 
 def _schema(kinds: tuple[object, ...], schemas_by_type_id: dict[int, dict[str, Any]]) -> dict[str, Any]:
-    """Return the OpenAPI schema of a response body that has any of the Python types in `kinds`.
-
-    A response without types is raw bytes.
-    """
+    """Return the OpenAPI schema of a response with any of these types. A response without types is raw bytes."""
     if not kinds:
         return {"type": "string"}
     schemas = [schemas_by_type_id[id(kind)] for kind in kinds]

@@ -133,9 +133,9 @@ def allowed_type_patterns(caller: Caller, restricted_users: RestrictedUsers) -> 
 
 
 def with_restrictions(caller: Caller, service: Service) -> Caller:
-    """Return the caller limited to the task types that this node's `[api.restricted_users]` allows them.
+    """Apply this node's `[api.restricted_users]` to a caller.
 
-    A listed user is never an administrator, whatever their groups or token. Other callers are returned unchanged.
+    A listed user is never an administrator, whatever their groups or token.
     """
     patterns = allowed_type_patterns(caller, service.restricted_users)
     if patterns is None:
@@ -217,7 +217,6 @@ class _RestrictedTasks:
     """
 
     def __init__(self, caller: Caller, tasks: TaskService) -> None:
-        """Wrap `tasks` for a caller who may use only certain task types, delegating methods that need no check."""
         self._caller = caller
         self._tasks = tasks
         self._checked_ids: set[bytes] = set()
@@ -256,7 +255,7 @@ class _RestrictedTasks:
         return receipt
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
-        """Return the rows of these tasks, or raise if the caller is not allowed to use the type of any of them."""
+        """Return these tasks' rows. Raises Forbidden if one has a type that the caller may not use."""
         rows = await self._tasks.rows(ids)
         for row in rows:
             if not may_use_type(self._caller, row.type):
@@ -279,7 +278,7 @@ class _RestrictedTasks:
     async def output(
         self, id: bytes, attempt: int, worker: int, stream: str, offset: int, follow: bool
     ) -> AsyncIterator[tuple[int, bytes]]:
-        """Stream a task's output, if the caller is allowed to use tasks of its type. `rows` raises otherwise."""
+        """Stream a task's output. Raises Forbidden if the caller may not use its type."""
         await self.rows([id])
         async with aclosing(cast(Any, self._tasks.output(id, attempt, worker, stream, offset, follow))) as chunks:
             async for chunk in chunks:

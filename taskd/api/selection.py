@@ -131,10 +131,9 @@ async def find_array_tasks(
 
 
 async def _name_before_selector(text: str, request: ApiRequest, service: Service) -> str:
-    """Return the task or sweep name in a reference such as "train.3" or "train lr=0.1", without the selector.
+    """Return the sweep name in a reference such as "train.3" or "train lr=0.1", without the selector.
 
-    The selector picks tasks of a sweep. Returns all of `text` if there is none, or if `text` itself is the name of one
-    of the caller's tasks.
+    Returns all of `text` if it has no selector, or is itself the name of one of the caller's tasks.
     """
     # Positions where the name may end and the selector may start.
     name_ends = [found.start() for found in islice(NEXT_SELECTOR.finditer(text), NAMES_MAX)]

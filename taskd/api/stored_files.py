@@ -129,10 +129,9 @@ async def submit_with_inputs(
 
 
 def permanent_deletions(absent: AbsentArchives, service: Service) -> dict[str, Deletion]:
-    """Return the deletion records of those archives in `absent` that are gone for good, by archive name.
+    """Return the permanent deletions among these absent archives, by archive name.
 
-    `absent` maps each archive that the file store does not have to its deletion record, or to None without one. An
-    eviction is not permanent while another scheduler is offline, because that scheduler may still have a replica.
+    An eviction is not permanent while another scheduler is offline, because that scheduler may still have a replica.
     """
     deletions = {name: deletion for name, deletion in absent.items() if deletion is not None}
     if deletions and service.cluster.is_any_scheduler_offline():
@@ -153,11 +152,7 @@ def _check_not_deleted(required: dict[str, bytes], absent: AbsentArchives, servi
 
 
 async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[str, bytes]:
-    """Return the archives that these tasks need from finished dependencies, each mapped to its producer's ID.
-
-    They are the files that tasks with `after_files` receive as input. A submission checks that they have not been
-    deleted.
-    """
+    """Map the archives that these tasks need from finished dependencies (`after_files`) to their producers."""
     conditions = set[Condition]().union(*(spec.after for spec in specs if spec.files and spec.files.after_files))
     required: dict[str, bytes] = {}
     for condition in conditions:

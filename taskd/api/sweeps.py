@@ -40,9 +40,9 @@ class Sweeps:
         self._counts: dict[SweepArray, Counter[str]] = {}
 
     async def of_array(self, array_id: bytes) -> Sweep:
-        """Return the sweep that an array belongs to: its first run and all retries, each of which is an array.
+        """Return the sweep that an array belongs to, loading all its arrays by following retry links.
 
-        They are loaded by following the retry links, and cached. Raises NotFound if the sweep is being purged.
+        The result is cached. Raises NotFound if the sweep is being purged.
         """
         if array_id not in self._cache:
             rows = await self._read_linked_arrays(array_id)
@@ -153,11 +153,7 @@ class Sweeps:
         return rows, before or next_array_before
 
     async def _scan_by_display_state(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Return one page of rows and the next cursor, filtering by the state that users see.
-
-        That differs from the stored state for an array, which is stored as OPEN but shown as queued until its sweep
-        starts a task.
-        """
+        """Return one page of rows and the next cursor. Open arrays are filtered by their `_display_state`."""
         requested_states = query.states
         if QUEUED in requested_states and not query.array:  # An open array may be shown as queued.
             query = replace(query, states=tuple(sorted({*requested_states, int(OPEN)})))
@@ -169,11 +165,7 @@ class Sweeps:
         return rows, before
 
     async def _display_state(self, array: TaskRow) -> int:
-        """Return the state to show users for an array.
-
-        An array is internally OPEN from when it stops waiting until all its tasks finish, but is shown as "queued"
-        until its sweep has started a task.
-        """
+        """Return an array's user-visible state. An open array is "queued" until its sweep has started a task."""
         if array.state != OPEN or decode_record(array.record).cancel_requested:
             return array.state
         sweep = await self.of_array(array.id)
@@ -183,11 +175,7 @@ class Sweeps:
         return array.state if has_started else int(QUEUED)
 
     async def _is_listed(self, row: TaskRow) -> bool:
-        """Whether task listings show this row, so that a retried sweep or array task appears only once.
-
-        A sweep consists of one array per run, and is represented by the array that determines its state. An array task
-        is hidden once it has been retried.
-        """
+        """Whether listings include this row. They omit retried array tasks and all but one array of each sweep."""
         if is_array_task(row.id):
             return await self.current_id(row) == row.id
         if not is_array(row.id):

@@ -428,9 +428,9 @@ def result_with_metrics(row: TaskRow, service: Service, caller: Caller) -> TaskR
 
 
 async def build_results(changes: list[Change], service: Service, caller: Caller) -> list[TaskResult]:
-    """Convert the completion events of up to 1,000 tasks into API results, reading rows only where needed.
+    """Build the API results of up to 1,000 tasks that just finished.
 
-    Raises NotFound if a report was too large for its event and the task no longer exists.
+    Raises NotFound if a report was too large for its change and the task no longer exists.
     """
     row_ids = _ids_that_need_rows(changes)
     rows = {row.id: row for row in await service.tasks.rows(row_ids)} if row_ids else {}
@@ -450,10 +450,7 @@ async def build_results(changes: list[Change], service: Service, caller: Caller)
 
 
 def _ids_that_need_rows(changes: list[Change]) -> list[bytes]:
-    """Return the just-finished tasks whose change events lack part of the result, so their rows must be read.
-
-    These are array tasks, tasks whose report was omitted from the event, and tasks that may have files or snapshots.
-    """
+    """Return the IDs of finished tasks whose results cannot be built from their changes alone."""
     ids = []
     for change in changes:
         if is_array_task(change.id) or change.omitted_bytes:

@@ -97,9 +97,9 @@ async def _group_by_array(ids: list[bytes], service: Service) -> list[tuple[Task
 
 
 async def check_cancellable(rows: list[TaskRow], service: Service) -> None:
-    """Raise Conflict on an attempt to cancel individual tasks of a sweep that has not started yet.
+    """Raise Conflict for individual tasks of an array that is still waiting.
 
-    Cancelling a task requires writing its row, and an array creates its tasks' rows only once it has started.
+    Cancelling a task requires its row, and only an open array can materialize one.
     """
     waiting = [
         row.id for row in rows if is_array_task(row.id) and row.state in (TaskState.SCHEDULED, TaskState.WAITING)

@@ -91,10 +91,7 @@ def _public_record(record: Record) -> Record:
 
 
 def _public_attempt(attempt: Attempt) -> Attempt:
-    """Return a copy of an attempt with only the fields that users other than its owner may see.
-
-    The fields are listed explicitly, so that a new one is hidden by default.
-    """
+    """Return an attempt with only the fields that other users may see. New fields are hidden by default."""
     return Attempt(
         number=attempt.number,
         term=attempt.term,
@@ -108,10 +105,7 @@ def _public_attempt(attempt: Attempt) -> Attempt:
 
 
 def _redact_change(change: Change, user: str) -> Change:
-    """Return a task's state change as `user` may see it: without its name, result or reason unless they own it.
-
-    Fields are copied from an allowlist, so that a new one is hidden by default.
-    """
+    """Return a task's state change as `user` may see it. New fields are hidden from other users by default."""
     if change.owner == user:
         return change
     return Change(
@@ -164,10 +158,6 @@ class _RedactingTaskService:
     """
 
     def __init__(self, service: TaskService, user: str) -> None:
-        """Wrap `service` to hide the details of other users' tasks from `user`.
-
-        The methods assigned here need no redaction, so they are delegated unchanged.
-        """
         self._service = service
         self._user = user
         # Mutating methods. The endpoints check the owner first.

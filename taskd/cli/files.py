@@ -259,10 +259,7 @@ def _is_mentioned_in(reason: str, path: str) -> bool:
 
 
 def _hint_text(files: Sequence[MissingFile]) -> str:
-    """Return a warning that the command mentions local files that the task will not get.
-
-    It describes the first file's problem, followed by the options that would send all of these files.
-    """
+    """Format the first missing file's problem, followed by the options that would send all of these files."""
     first = files[0]
     options = " ".join(dict.fromkeys(file.option for file in files if file.option))
     lead_in = ": add" if first.is_script else ". If the command reads it, add"
@@ -304,11 +301,7 @@ def _missing_arguments(
 
 
 def _needs_no_upload(task: TaskDraft, path: str, *, is_program: bool) -> bool:
-    """Whether a path in the command works on the worker without being sent, so that no warning is needed.
-
-    That is so for a path of only dots and slashes, a program looked up in PATH, and a dependency's output under
-    `inputs`.
-    """
+    """Whether a path is only dots and slashes, a program in the worker's PATH, or a dependency's output."""
     if not path.strip("./\\"):
         return True
     if is_program and not os.path.dirname(path):
@@ -352,10 +345,9 @@ def _diagnose_missing_file(path: str, template: str, local_path: str, inputs: Ta
 
 
 def _unsent_file(path: str, template: str, *, is_ignored: bool) -> MissingFile:
-    """Build the warning about a local file that the task will not receive, with the --send option that fixes it.
+    """Describe an unsent file, with the --send option that fixes it.
 
-    `template` is the path as the user wrote it. `is_ignored` means that an ignore rule excludes it, in which case it
-    may be an output instead.
+    `template` is its path as the user wrote it. A file that an ignore rule excludes (`is_ignored`) may be an output.
     """
     problem = "is not sent, because it is ignored" if is_ignored else "is not sent"
     value = shlex.quote(template.removeprefix("./"))
@@ -411,7 +403,7 @@ def _check_line_endings(program: str, arguments: list[str]) -> None:
 
 
 def _has_crlf(path: str) -> bool:
-    """Whether this is a readable text file whose first line has a Windows line ending, which breaks scripts."""
+    """Whether this is a readable text file whose first line ends with CRLF."""
     if not os.path.isfile(path) or not os.access(path, os.R_OK):
         return False
     with open(path, "rb") as file:

@@ -147,10 +147,9 @@ def _check_references(ordered: dict[str, PipelineStep], upstreams: dict[str, lis
 def _link_dependencies(
     step: PipelineStep, steps: dict[str, PipelineStep], more_conditions: Sequence[str]
 ) -> PipelineStep:
-    """Return a TOML pipeline step with the table names in its `after` converted to the API's `@NAME` form.
+    """Return the step with `after` in API form, where @NAME is an earlier task in the same request.
 
-    That form refers to an earlier task in the same request. `more_conditions`, from the command line's --after, are
-    appended.
+    `more_conditions` come from --after.
     """
     conditions = []
     for condition in step.task.after or ():

@@ -351,7 +351,7 @@ class TaskWaiter:
         self._print_advice_and_failures()
 
     def _print_advice_and_failures(self) -> None:
-        """Print the closing summary of a wait: advice, a retry command, skipped dependents, and the failures."""
+        """Print the closing summary of a wait: advice, a retry command, cancelled dependents, and the failures."""
         for advice in self._advice[:FAILURES_SHOWN_MAX]:
             note(advice)
         causes, effects = self._causes_and_effects()

@@ -53,10 +53,7 @@ class AsyncResultMultiplexer:
             await asyncio.gather(*self._readers, return_exceptions=True)
 
     async def _read(self, reader: ResultReader[Result]) -> None:
-        """Stream the results of one batch of tasks into the `_arrived` queue, until all of them have finished.
-
-        Reconnects whenever the response breaks or closes early.
-        """
+        """Put all results of one chunk into `_arrived`, reconnecting if the response breaks or closes early."""
         retry_budget = RetryBudget(self._transport.retry_timeout_s)
         while reader.pending_ids:
             stream = await self._open(reader)

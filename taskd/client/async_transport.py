@@ -190,10 +190,7 @@ class AsyncTransport(BaseTransport):
         return await self._exchange(request, may_reuse=False)
 
     async def _exchange(self, request: HttpRequest, *, may_reuse: bool) -> AsyncStream:
-        """Send a request once, and return the response body as a stream. An error status raises the API's error.
-
-        `may_reuse` allows an existing keep-alive connection.
-        """
+        """Send a request once, and return the response body as a stream. An error status raises the API's error."""
         body = request.body if len(request.body) <= WHOLE_BODY_BYTES_MAX else io.BytesIO(request.body)
         async with asyncio.timeout(request.timeout_s):
             response = await self._send(request.method, request.target, body or None, may_reuse=may_reuse)

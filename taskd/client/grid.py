@@ -43,10 +43,7 @@ class Grid:
     """
 
     def __init__(self, specs: Iterable[str], directory: str = "") -> None:
-        """Parse a sweep's `--each` arguments, each `NAME=VALUES` or a CSV file, into the axes of a parameter grid.
-
-        Raises ValueError for duplicate names, too many names, or too many combinations.
-        """
+        """Parse the axes. Raises ValueError for duplicate names, too many names, or too many combinations."""
         self._axes = [_read_axis(text, directory) for text in specs]
         self.names = tuple(name for axis in self._axes for name in axis.names)
         self.count = math.prod(len(axis.rows) for axis in self._axes)
@@ -194,11 +191,7 @@ def _axis_note(name: str, parts: Sequence[ListItem], values: Sequence[str], dire
 
 
 def _value_note(name: str, parts: Sequence[ListItem], values: set[str], directory: str) -> str:
-    """Return a warning about the first likely mistake in the values of the sweep parameter `name`, or "".
-
-    It flags unquoted list items that were taken literally: empty or space-padded values, globs that match no file, and
-    malformed ranges.
-    """
+    """Return a warning about the first unquoted item that was taken literally but looks like a mistake, or ""."""
     for part in parts:
         text = part.text
         if part.is_quoted or text not in values:
@@ -230,10 +223,7 @@ def _with_slashes(path: str) -> str:
 
 
 def _read_csv(path: str) -> Axis:
-    """Read a CSV file as one axis of a parameter sweep: a header of names, then one row of values per task.
-
-    Raises ValueError if the file is malformed.
-    """
+    """Read a CSV file as one sweep axis: a header of names, then rows of values. Raises ValueError, OSError."""
     try:
         with open(path, encoding="utf-8-sig", newline="") as file:
             reader = csv.reader(file, strict=True, skipinitialspace=True)

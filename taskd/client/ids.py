@@ -30,11 +30,7 @@ class IdGenerator:
         self._counter = 0
 
     def next(self, now_utc: float) -> bytes:
-        """Return a new 16-byte UUIDv7 for the UTC time `now_utc`, greater than the previous one.
-
-        A counter orders the IDs within a millisecond and across small backward clock steps. After a larger step, IDs
-        follow the clock instead.
-        """
+        """Return a new 16-byte UUIDv7 for the UTC time `now_utc`."""
         now_ms = int(now_utc * 1000)
         if now_ms > self._last_ms or now_ms < self._last_ms - self._set_back_ms_max:
             self._last_ms = now_ms

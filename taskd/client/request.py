@@ -120,11 +120,9 @@ class RetryBudget:
     def delay_or_raise(
         self, error: ApiError | NoDaemon, deadline: Deadline, is_repeatable: bool = True, has_responded: bool = True
     ) -> float:
-        """Return the seconds to wait after this error before resending the request.
+        """Return the seconds to wait before resending a failed request. See `is_retryable` for the flags.
 
-        `is_repeatable` means that the request is safe to process twice. `has_responded` means that the daemon answered
-        earlier requests, so it is probably restarting rather than absent. Raises the error if a retry cannot help or
-        the budget is used up, and TimeoutError after the deadline.
+        Raises the error if a retry cannot help or the budget is used up, and TimeoutError after the deadline.
         """
         # Denied access is retried only once: waiting does not help, except that a new socket is briefly private.
         is_denied = bool(error.details.get("is_denied"))

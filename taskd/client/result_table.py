@@ -61,10 +61,7 @@ def make_row(result: Result, metric_prefix: str = METRIC_PREFIX) -> Row:
 
 
 def _repeats_parameter(text: str, value: object) -> bool:
-    """Whether a result or metric only echoes the sweep parameter `text`, and so needs no column of its own.
-
-    Numbers are compared by value, so 0.001 echoes "1e-3".
-    """
+    """Whether a result or metric only repeats the sweep parameter `text`, as 0.001 repeats "1e-3"."""
     if text == str(value):
         return True
     number = parse_number(text)
@@ -192,10 +189,7 @@ def _describe_failed(failed: Sequence[Result], results: Sequence[Result]) -> str
 
 
 def _distinctive_parameters(failed: Sequence[Result], results: Sequence[Result]) -> dict[str, str]:
-    """Return the parameter values that set a sweep's failed tasks apart, such as lr=0.1, as a hint to the cause.
-
-    These are the values that all failed tasks share, except those that every task in `results` has.
-    """
+    """Return the parameter values that all failed tasks share but not all `results`, as a hint to the cause."""
 
     def is_in_every(tasks: Sequence[Result], name: str, text: str) -> bool:
         return all(task.parameters.get(name) == text for task in tasks)

@@ -44,10 +44,7 @@ class ResultMultiplexer:
             self._open_streams()
 
     def results(self) -> Generator[Result, None, None]:
-        """Yield task results from all streams, in submission or completion order as the window specifies.
-
-        Opens more streams as results arrive, and closes them all at the end.
-        """
+        """Yield task results from all streams, in submission or completion order as the window specifies."""
         try:
             self.fill()
             while not self._window.is_done:

@@ -46,9 +46,9 @@ class Stream:
     """A response whose body is read as it arrives. Close it, or read it to its end."""
 
     def __init__(self, connection: socket.socket, reader: ResponseReader, parts: list[bytes], release: Release) -> None:
-        """Wrap a response whose body is still arriving. `parts` are the body chunks received so far.
+        """Wrap a response, of which the body chunks in `parts` have already arrived.
 
-        `release` hands the connection back once the response is complete or closed.
+        `release` returns the connection to the pool once the response is complete, if it is reusable.
         """
         self._connection: socket.socket | None = connection
         self._reader = reader

@@ -18,10 +18,9 @@ _WEEK_MINUTES = 7 * _DAY_MINUTES
 
 
 def minutes_until_available(hours: Iterable[str], local_time: datetime) -> int:
-    """Return the minutes from `local_time` until a worker's next weekly availability range, or 0 during one.
+    """Return the minutes from `local_time` until a worker's next availability range, or 0 during one.
 
-    Each of `hours` gives weekdays and optional times of day. A range that crosses midnight belongs to the day on which
-    it starts.
+    A range that crosses midnight belongs to the day on which it starts.
     """
     minute = local_time.weekday() * _DAY_MINUTES + local_time.hour * 60 + local_time.minute
     wait_minutes = _WEEK_MINUTES

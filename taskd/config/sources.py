@@ -41,11 +41,7 @@ class Sources:
         self._problems: list[tuple[str, str]] = []  # key, text
 
     def read_file(self, path: Path, must_exist: bool) -> None:
-        """Load settings from a TOML file. Errors are collected as problems, not raised.
-
-        A missing file is a problem only if `must_exist`. The dots per line are limited, because the TOML parser's
-        memory use is quadratic in the parts of a dotted key.
-        """
+        """Load settings from a TOML file. Errors are collected as problems, not raised."""
         try:
             with path.open("rb") as file:
                 raw = file.read(FILE_BYTES_MAX + 1)
@@ -164,10 +160,7 @@ class Sources:
         return hint or "valid keys are " + ", ".join(section_keys)
 
     def _variable_hint(self, section: str, name: str) -> str:
-        """Suggest a correction for a TASKD_SECTION_NAME environment variable whose section is unknown or missing.
-
-        For example, the user may have left the section out of the name. Returns "" if nothing is similar.
-        """
+        """Suggest a fix for a TASKD_SECTION_NAME variable with a wrong or missing section, or return ""."""
         bare = f"{section}_{name}".rstrip("_")
         if sections := self._sections_with(bare):
             return f"did you mean TASKD_{sections[0].upper()}_{bare.upper()}?"
@@ -206,7 +199,7 @@ def _format_value(value: object) -> str:
 
 
 def _without_passwords(value: object) -> object:
-    """Return a setting's value with the passwords in all its strings redacted, so that it is safe to show."""
+    """Return a setting's value with the passwords in all its strings redacted."""
     if isinstance(value, dict):
         return {name: _without_passwords(part) for name, part in value.items()}
     if isinstance(value, list | tuple):

@@ -261,10 +261,9 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
 
 
 def _is_value(label: _Label, number: str, after: str) -> bool:
-    """Whether a number in a line of output is a real value of the name before it, as in "rmse:0.31".
+    """Whether a number can be the value of its label, unlike a time, version, port or step duration.
 
-    Times, versions, port and line numbers ("localhost:80") and step durations are not. `after` is the text up to the
-    next number.
+    `after` is the text up to the next number.
     """
     if after == ":" or _CONTINUED.match(after):  # as in "12:30" and "1.2.3"
         return False
@@ -340,10 +339,9 @@ def _parse_label(before: str) -> _Label:
 
 
 def _last_split(text: str) -> str:
-    """Return the last dataset split, such as "train" or "val", named in this output text, or "" if none is.
+    """Return the last dataset split named in the text, such as "train" or "val", or "" if there is none.
 
-    It qualifies the metrics that follow, as in "val loss". "Finished training" and paths such as "data/test" do not
-    count.
+    "Finished training" and paths such as "data/test" do not count.
     """
     words: list[str] = _WORD_OR_PATH.findall(_END_OF_TRAINING.sub("", text))
     for word in reversed(words):
@@ -390,10 +388,7 @@ def _is_score(word: str) -> bool:
 
 @lru_cache(_CACHED_MAX)
 def _parse_axis(name: str) -> Axis | None:
-    """Return the training counter (epoch or step) that a name in a log line denotes, or None.
-
-    "Epoch" and "global_step" are counters, but "best_epoch" and "loss_step" are not.
-    """
+    """Return the axis for names such as "Epoch" and "global_step", but not "best_epoch" or "loss_step"."""
     *others, last = _NAME_DELIMITER.split(name.lower())
     if any(word in _NOT_AN_AXIS or word in _COMMON_METRICS for word in others):
         return None

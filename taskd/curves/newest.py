@@ -36,10 +36,9 @@ class StreamTail:
             self._unread_bytes -= len(unread.popleft())
 
     def read(self, *, is_at_eof: bool) -> None:
-        """Extract metrics from the output buffered since the last call.
+        """Parse the last TAIL_BYTES of the buffered output, which bounds the cost of a flood.
 
-        Only the last TAIL_BYTES are parsed, which bounds the cost of a flood of output. With `is_at_eof`, an unfinished
-        last line is parsed too.
+        With `is_at_eof`, an unfinished last line is parsed too.
         """
         if self._unread_bytes > TAIL_BYTES:
             self.reader.skip()
@@ -65,10 +64,9 @@ class OutputTails:
         self.metrics: dict[str, float] = {}  # the epoch and the step if they are known, and each metric's last value
 
     def read(self, *, is_at_eof: bool = False) -> bool:
-        """Parse new output for metrics such as loss, update `metrics`, and return whether they changed.
+        """Update `metrics` from the new output, and return whether they changed.
 
-        Once the output is complete (`is_at_eof`), numbers that appear only near its end, such as a test accuracy, are
-        included too.
+        With `is_at_eof`, numbers that appear only near the end, such as a test accuracy, are included too.
         """
         stdout, stderr = self.streams
         stdout.read(is_at_eof=is_at_eof)

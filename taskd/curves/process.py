@@ -61,10 +61,9 @@ class ReadStateCache:
         return bool(self._unfinished)
 
     def handle_request(self, source: Source, points_max: int) -> StreamSeries:
-        """Parse more of a task's output for training metrics, and return the series found so far.
+        """Parse a stream for one time slice, and return its series so far, downsampled to about `points_max`.
 
-        Each call reads for at most READ_AHEAD_S, continuing where the last one stopped. Series are downsampled to about
-        `points_max` points.
+        Any unread output is queued for `read_ahead`, which continues for up to READ_AHEAD_S.
         """
         try:
             state = self._read_and_cache(source, time.monotonic() + READ_AHEAD_S)
@@ -150,10 +149,9 @@ def _load(path: str) -> ReadState | None:
 
 
 def _save(state: ReadState, path: str) -> None:
-    """Save how far an output stream has been parsed for metrics, so that a later read continues there.
+    """Write a read state to its cache file, so that a later read continues there. Errors are ignored.
 
-    Errors are ignored. The write need not be atomic: a partial file cannot be decoded, so its stream is simply read
-    again.
+    The write need not be atomic: a partial file cannot be decoded, so its stream is simply read again.
     """
     state.saved_offset = state.offset
     with contextlib.suppress(OSError):

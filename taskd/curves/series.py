@@ -119,10 +119,9 @@ class MetricReader(Struct):
         self.feed(b"\n")
 
     def final_numbers(self) -> dict[str, float]:
-        """Return the summary metrics, such as a test accuracy, that a program printed near the end of the stream.
+        """Return the last values of metrics near the end of the stream that have too few points for a curve.
 
-        These have too few points for a curve, so only the last value counts. Values printed before the training, and
-        ambiguous ones, are omitted.
+        A test accuracy is an example. Values printed before the training, and ambiguous ones, are omitted.
         """
         # A bar's counter applies only to its own line, so it does not show what preceded the training.
         has_training = bool(self.position and self.newest_position)

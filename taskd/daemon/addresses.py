@@ -70,10 +70,7 @@ class AddressPersister:
             self._save(self._refresh_and_encode())
 
     def _refresh_and_encode(self) -> bytes:
-        """Return the known node addresses as JSON, to be saved so that they survive a restart.
-
-        Connected peers are first marked as just seen, so that their addresses do not expire during a long connection.
-        """
+        """Mark the connected peers as just seen, so that they do not expire, and return all addresses as JSON."""
         now = monotonic()
         now_utc = time.time()
         mesh = self._mesh

@@ -137,7 +137,7 @@ class ArchiveDeletion:
             path.unlink(missing_ok=True)
 
     async def prune_cache_periodically(self) -> None:
-        """Delete cached archives that have been unused for `finished_age_max`, until canceled.
+        """Delete cached archives that have been unused for `finished_age_max`, until cancelled.
 
         For worker-only nodes. A task that needs a deleted archive downloads it again.
         """

@@ -38,7 +38,7 @@ class ArchivePins:
 
 @contextmanager
 def _registered(registry: dict[object, set[str]], names: set[str]) -> Iterator[None]:
-    """Add a set of archive names to `registry` for the block, under a unique key so that blocks can overlap."""
+    """Keep `names` in `registry` during the block, under a unique key so that blocks can overlap."""
     key = object()
     registry[key] = names
     try:

@@ -60,14 +60,14 @@ class HeldTasks:
         )
 
     async def add_file_sources(self) -> None:
-        """Add the tasks whose result files must not be deleted, because an unfinished `after_files` task needs them."""
+        """Add the tasks whose result files an unfinished task still needs as input (`after_files`)."""
         async for rows in scan_pages(replace(UNFINISHED, types=("command",), limit=ROWS_MAX), self._store):
             specs = [decode_spec(row.spec) for row in rows if b"after_files" in row.spec]  # Skip the costly decode.
             waiting = [spec for spec in specs if spec.files is not None and spec.files.after_files]
             await self._add_with_retries({condition.id for spec in waiting for condition in spec.after})
 
     async def add_unexpired_sweeps(self, is_expired: Callable[[TaskRow], bool]) -> None:
-        """Protect the files of every task in each sweep that has an unexpired array (the first run or a retry).
+        """Add all tasks of each sweep that has an unexpired array (the first run or a retry).
 
         A sweep's files expire together, counting from when its last array finished.
         """
@@ -75,10 +75,7 @@ class HeldTasks:
             await self._add_with_retries({row.id for row in rows if not is_expired(row)})
 
     async def _add_with_retries(self, ids: set[bytes]) -> None:
-        """Protect the files of these tasks from deletion, and those of all their earlier and later retries.
-
-        Mutates `ids`.
-        """
+        """Add these tasks and, transitively, their earlier and later retries. Mutates `ids`."""
         while new := list(ids - self._ids)[:ROWS_MAX]:
             self._ids.update(new)
             self._array_prefixes.update(map(array_task_id_prefix, filter(is_array, new)))

@@ -79,7 +79,7 @@ class ArchiveRetention:
         self._unreferenced_since: dict[str, float] = {}  # archives that were unreferenced when last checked
 
     async def run(self, is_state_lost: Callable[[], bool]) -> None:
-        """Purge archives and prune snapshots, each at its own interval, until canceled.
+        """Purge archives and prune snapshots, each at its own interval, until cancelled.
 
         Nothing is deleted while the database's state is lost, because the tasks may be recovered.
         """
@@ -248,10 +248,7 @@ class ArchiveRetention:
         )
 
     async def _referenced_only_by(self, tasks: set[bytes], names: set[str]) -> set[str]:
-        """Return the archives in `names` that no schedule and no task outside `tasks` needs. Modifies `names`.
-
-        These are the ones that `taskd clean` may delete when it cleans `tasks`.
-        """
+        """Remove from `names` the archives that a schedule or a task outside `tasks` needs, and return the rest."""
         names -= await archives_of_schedules(self._metadata)
         if not names:
             return names

@@ -46,7 +46,7 @@ class AuditLog:
     """Appends records to `path`, rotating it to `path`.1 at `bytes_max`. A `bytes_max` of 0 disables the file."""
 
     def __init__(self, path: Path, bytes_max: int) -> None:
-        """Open the audit file, unless `bytes_max` (the size at which it rotates) is 0. Raises OSError."""
+        """Open the audit file, unless it is disabled. Raises OSError."""
         self._path = path
         self._bytes_max = bytes_max
         self._fd = -1
@@ -104,10 +104,7 @@ class AuditLog:
         )
 
     def _write_forgery(self, level: str, event: str, **fields: object) -> None:
-        """Log and audit that a worker reported an attempt with an invalid signature.
-
-        This is the output function of the rate-limited log that `record_forgery` writes to.
-        """
+        """Write a forgery that passed the rate limit in `record_forgery` to the log and the audit file."""
         log(level, event, **fields)
         at = datetime.now(UTC).isoformat(timespec="milliseconds")
         action = f"{event}: {fields['fence']}"

@@ -62,7 +62,7 @@ class CurveProcess:
             return await self._request(request_frame)
 
     async def close(self) -> None:
-        """Kill the subprocess that extracts training curves, if it is running, and discard any partial response."""
+        """Kill the subprocess, if it is running, and discard any partial response."""
         process = self._process
         self._process = None
         self._response_deadline = None
@@ -78,7 +78,7 @@ class CurveProcess:
         try:
             process = self._process = self._process or await _start_process()
             if self._response_deadline is not None:
-                await self._receive(process)  # Discard the response to an earlier, canceled request.
+                await self._receive(process)  # Discard the response to an earlier, cancelled request.
             assert process.stdin is not None
             if process.stdin.is_closing():
                 raise EOFError
@@ -102,7 +102,7 @@ class CurveProcess:
 
 
 async def _start_process() -> Process:
-    """Start the subprocess that extracts training curves from task output, with pipes for queries."""
+    """Start the subprocess that extracts training curves from task output."""
     return await asyncio.create_subprocess_exec(
         *subprograms.command("curves"),
         stdin=PIPE,

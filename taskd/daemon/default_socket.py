@@ -50,10 +50,7 @@ class DefaultSocketLinks:
         self.update()
 
     def update(self) -> None:
-        """Point the default socket symlinks at the scheduler daemon if it responds, and otherwise at the worker.
-
-        This keeps `taskd.sock` working when the roles run as separate daemons. After an error, the next check retries.
-        """
+        """Point the default socket symlinks at the first live daemon. After an error, the next check retries."""
         try:
             target = self._first_live_socket()
             files_target = paths.files_socket(target) if target is not None else None
@@ -65,9 +62,9 @@ class DefaultSocketLinks:
             self._error = ""
 
     def _first_live_socket(self) -> str | None:
-        """Return what `taskd.sock` should link to: the scheduler's socket if it is live, else the worker's, or None.
+        """Return the scheduler's socket path if it is live, else the worker's, else None.
 
-        This daemon's own socket counts as live unless the daemon is shutting down.
+        This daemon's own socket counts as live unless it is shutting down.
         """
         for role in ("scheduler", "worker"):
             path = self._role_path.with_name(paths.ROLE_SOCKET_NAMES[role])
@@ -80,7 +77,7 @@ class DefaultSocketLinks:
 
 
 def _set_link(link: Path, target: str | None) -> None:
-    """Atomically point a default socket path at a daemon's socket, or remove the link if `target` is None.
+    """Atomically point `link` at `target`, or remove it if `target` is None.
 
     Only a symlink or a dead socket is replaced, never another file. Raises OSError.
     """

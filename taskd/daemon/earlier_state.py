@@ -33,8 +33,8 @@ _ROLES: tuple[Role, ...] = get_args(Role)
 def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
     """Refuse to start with empty state if this machine's state may be stored under its former host name.
 
-    `path` is the state directory for the current host name, so renaming the machine leaves the state behind in a
-    sibling directory. Raises ConfigError to refuse, and OSError if the directories cannot be read.
+    `path` is the state directory for the current host name. Raises ConfigError to refuse, and OSError if its siblings
+    cannot be read.
     """
     missing_roles = [role for role in roles if not (path / role).exists()]
     for other in sorted(path.parent.iterdir()):
@@ -50,11 +50,7 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
 
 
 def record_machine_id(path: Path) -> None:
-    """Record in a state directory that it belongs to this machine. Best effort.
-
-    Other machines that share the home directory then do not mistake it for their own state from before a host name
-    change.
-    """
+    """Mark a state directory as this machine's, so that others sharing the home directory ignore it."""
     machine = _machine_digest()
     if machine != read_or_empty(path / _MACHINE_NAME):
         with contextlib.suppress(OSError):  # Best effort: without the file, other machines prompt their user.

@@ -36,10 +36,7 @@ class LeaderProbe:
         self._next_probe_at = 0.0
 
     async def probe_if_due(self, cluster: Cluster) -> None:
-        """Check whether the leader's file server port accepts connections, and update `is_reachable`.
-
-        Does nothing unless the next periodic probe is due or the set of schedulers has changed.
-        """
+        """Update `is_reachable` by probing the leader's file port, periodically and when the schedulers change."""
         if cluster.leader is None:
             return
         if cluster == self._probed_cluster and monotonic() < self._next_probe_at:

@@ -133,9 +133,9 @@ class FileServerMonitor:
         return [*found, *self._reported_problems]
 
     def replication_problems(self) -> dict[int | None, str]:
-        """Return why archives may not be fully replicated, keyed by the other scheduler's ID, or None if unknown.
+        """Return why archives may not be fully replicated, keyed by the other scheduler's ID if known.
 
-        Nothing is reported while the schedulers are still comparing their archive lists, unless that is overdue.
+        Nothing is reported while the schedulers are still comparing their archives, unless that is overdue.
         """
         if self._is_comparing:
             is_overdue = monotonic() > self._compared_at + COMPARISON_S_MAX
@@ -152,7 +152,7 @@ class FileServerMonitor:
         return self._comparison is None or self._comparison.cluster != self.cluster
 
     async def run(self, shell: Shell, mesh: Mesh, on_reachable: Callable[[], object]) -> None:
-        """Start the file server when needed and keep it informed of the leader, until canceled.
+        """Start the file server when needed and keep it informed of the leader, until cancelled.
 
         `on_reachable` is called whenever `leader_probe.is_reachable` changes.
         """
@@ -170,7 +170,7 @@ class FileServerMonitor:
             await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
 
     async def ping_periodically(self) -> None:
-        """Ping the file server to detect when it hangs. Runs until canceled."""
+        """Ping the file server to detect when it hangs. Runs until cancelled."""
         while True:
             await asyncio.sleep(PING_S)
             if self._process is not None and not self._is_ping_pending:
@@ -179,7 +179,7 @@ class FileServerMonitor:
     async def serve_claim_checks(self, store: Store) -> None:
         """Serve the file server's requests to verify that an upload really comes from the attempt it names.
 
-        The check needs the task's row, and only the daemon can read the database. Runs until canceled.
+        The check needs the task's row, and only the daemon can read the database. Runs until cancelled.
         """
         while True:
             claim = await self._claims.get()
@@ -191,7 +191,7 @@ class FileServerMonitor:
                 self._send(CheckedClaim(claim, verdict))
 
     async def serve_space_requests(self, reclaim_space: Callable[[int], Awaitable[int]]) -> None:
-        """Forward the file store's requests for disk space to the local worker and reply to them, until canceled."""
+        """Forward the file store's requests for disk space to the local worker and reply to them, until cancelled."""
         while True:
             request = await self._space_requests.get()
             evictable_bytes = await reclaim_space(request.free_bytes)
@@ -199,7 +199,7 @@ class FileServerMonitor:
                 self._send(ReclaimSpaceResponse(request, evictable_bytes))
 
     async def maintain_socket(self) -> None:
-        """Recreate files.sock whenever it is removed, until canceled."""
+        """Recreate files.sock whenever it is removed, until cancelled."""
         await self._socket_file.keep_listening(self._use_listener)
 
     def reload(self) -> None:
@@ -230,8 +230,7 @@ class FileServerMonitor:
     def _set_cluster(self, cluster: Cluster) -> None:
         """Store the current leader and schedulers, and send them to the file server if they changed.
 
-        A change makes the file server compare its archives with those of the other schedulers. `_compared_at` records
-        when it was last up to date, so that an overdue comparison can be reported.
+        A change makes the file server compare its archives with those of the other schedulers.
         """
         if not self._is_comparing:
             self._compared_at = monotonic()  # The next comparison is timed from here.
@@ -356,7 +355,7 @@ class FileServerMonitor:
             self._comparison = report
 
     def _on_pong(self, pong: Pong) -> None:
-        """Record that the file server process answered a liveness ping, and store the problems that it reported."""
+        """Record that the file server responded to a ping, and store the problems that it reported."""
         self._is_ping_pending = False
         self._has_hung = False
         self._reported_problems = pong.problems

@@ -28,7 +28,7 @@ async def log_leader_changes(shell: Shell, get_node_name: Callable[[int], str]) 
 
 
 async def warn_while_leaderless(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
-    """Warn with exponential backoff while no scheduler is reachable, until canceled.
+    """Warn with exponential backoff while no scheduler is reachable, until cancelled.
 
     `tried` lists where the settings make this node look for schedulers.
     """

@@ -39,7 +39,6 @@ class StateLossCheck:
     """
 
     def __init__(self, directory: Path, outbox: Outbox) -> None:
-        """Read the marker file, which records a commit that the database must have unless it lost its contents."""
         self._path = (directory / MARKER_NAME).absolute()
         self._outbox = outbox
         self._expected_commit = _read_marker(self._path)
@@ -54,10 +53,9 @@ class StateLossCheck:
         return [Problem(LOST_STATE, LOST_MESSAGE, self._advice)] if self._is_lost() else []
 
     async def run(self) -> None:
-        """Watch for loss of the scheduler's database contents, and log a loss or a recovery. Runs until cancelled.
+        """Write the marker file once there is a commit, and log a loss or a recovery. Runs until cancelled.
 
-        Once there is a commit, its ID is written to a marker file, and the state counts as lost while the database does
-        not have that commit. An administrator accepts a loss by removing the file.
+        An administrator accepts a loss by removing the file.
         """
         while True:
             await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected_commit is None else POLL_S)
@@ -104,10 +102,7 @@ def clear_state_marker(directory: Path) -> None:
 
 
 def _read_marker(path: Path) -> CommitId | None:
-    """Return the commit that the database is known to have contained, or None if none was recorded.
-
-    If the database no longer has that commit, it lost its contents. Raises ConfigError.
-    """
+    """Return the commit that the database must contain, or None if none was recorded. Raises ConfigError."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=CommitId)
     except FileNotFoundError:

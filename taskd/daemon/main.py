@@ -335,7 +335,7 @@ class Daemon:
         shell.post_event(ev.StopForced("its worker was told a second time to stop"))
 
     async def _reload_on_request(self, components: Components, reporter: SystemdReporter) -> None:
-        """Reload on each SIGHUP, until canceled."""
+        """Reload on each SIGHUP, until cancelled."""
         while True:
             await self._reload_requested.wait()
             self._reload_requested.clear()

@@ -36,10 +36,7 @@ class DatabaseRemovalCheck:
         self._message = f"the database {store.path} was removed or replaced"
 
     def problems(self) -> list[Problem]:
-        """Return a problem if this scheduler's database file was deleted while it was running.
-
-        If another scheduler has the tasks, this one exits and only needs a restart. Otherwise it rejects all changes.
-        """
+        """Return a problem if this scheduler's database file was deleted while it was running."""
         if not self._shell.is_store_removed:
             return []
         if self._has_replica(LEADER_CHECKS):
@@ -47,11 +44,7 @@ class DatabaseRemovalCheck:
         return [Problem("database", f"{self._message}, so nothing can be changed", ADVICE, subject="removed")]
 
     async def run(self) -> None:
-        """Check every second whether the database was deleted, and if so stop once another scheduler has all tasks.
-
-        The next start then replicates them. Until then the daemon keeps running, because its open files can still be
-        backed up.
-        """
+        """Check every second whether the database was deleted, and if so exit once another scheduler has all tasks."""
         shell = self._shell
         failed_checks = 0  # consecutive checks that found no database
         while True:

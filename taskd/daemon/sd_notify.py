@@ -73,7 +73,7 @@ class SystemdReporter:
         self._unhealthy_reason = ""
 
     async def run(self) -> None:
-        """Tell systemd that the daemon is ready, then send status updates and watchdog pings until canceled.
+        """Tell systemd that the daemon is ready, then send status updates and watchdog pings until cancelled.
 
         Returns immediately if there is no service manager.
         """

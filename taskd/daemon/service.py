@@ -270,7 +270,7 @@ class DaemonService:
         return await self._files.access.usage()
 
     async def watch_disk(self) -> None:
-        """Check every second whether the disk has enough space for new tasks, until canceled."""
+        """Check every second whether the disk has enough space for new tasks, until cancelled."""
         while True:
             self.check_free_space()
             await asyncio.sleep(DISK_CHECK_S)

@@ -75,10 +75,7 @@ class SettingsCheck:
         self._listed_problems = self._last_found = [invalid_file_problem(INVALID_MESSAGE, error)]
 
     async def run(self) -> None:
-        """Periodically compare the configuration file with the active settings, and list differences as problems.
-
-        Runs until canceled.
-        """
+        """Poll the configuration until cancelled, and list its differences from the active settings as problems."""
         while True:
             await asyncio.sleep(CHECK_S)
             try:

@@ -121,9 +121,7 @@ class Shell:
         self._clock_jumps = ClockJumpDetector(self._utc_offset_s)
 
     def connect(self, handlers: EffectHandlers) -> None:
-        """Register the remaining handlers for the I/O actions (effects) that the node requests, and start them.
-
-        Called at startup, once the components that depend on this shell exist. Until then, effects accumulate.
+        """Add the effect handlers of the components built on this shell, and start executing effects.
 
         Raises:
             AssertionError: An effect that this node can request has no handler, or has two.
@@ -367,7 +365,7 @@ class Shell:
     # -- Background work -----------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Write commits, run reads, watch the clock, and sync the journal, until canceled."""
+        """Write commits, run reads, watch the clock, and sync the journal, until cancelled."""
         self._alive_at = monotonic()
         async with asyncio.TaskGroup() as group:
             if self.store is not None:
@@ -379,7 +377,7 @@ class Shell:
             group.create_task(self._watch_clock())
 
     async def _write_commits(self, store: Store) -> None:
-        """Write the node's commits one at a time, and post the outcome of each as an event. Runs until canceled."""
+        """Write the node's commits one at a time, and post the outcome of each as an event. Runs until cancelled."""
         while True:
             commit = await self._commits.get()
             started_at = time.perf_counter()
@@ -439,7 +437,7 @@ class Shell:
             await asyncio.sleep(COMMIT_RETRY_S)
 
     async def _watch_clock(self) -> None:
-        """Measure event loop lag, and detect process pauses and clock changes, until canceled."""
+        """Measure event loop lag, and detect process pauses and clock changes, until cancelled."""
         while True:
             due_at = self._loop.time() + CLOCK_CHECK_S
             await asyncio.sleep(CLOCK_CHECK_S)
@@ -458,7 +456,7 @@ class Shell:
             self.post_event(ev.ClockRead(offset_s))
 
     async def _sync_journal_periodically(self, journal: Journal) -> None:
-        """Fsync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgment, until canceled.
+        """Fsync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgment, until cancelled.
 
         Acknowledged outcomes are already on the leader's disk.
         """

@@ -42,11 +42,10 @@ class _SnapshotUsage:
     retained_by: dict[str, set[str]] = field(default_factory=dict)
 
     def add(self, row: TaskRow) -> ReferencedArchives:
-        """Classify a task's archives for snapshot garbage collection, and return all that it references.
+        """Record which of a task's archives are needed and which are spare, and return all that it references.
 
-        `needed` archives must be kept; `spare` ones belong only to older snapshots and may be deleted for space. An
-        unfinished task needs its latest snapshots. A finished task or an array keeps them (`retained_by`) only until a
-        retry supersedes them.
+        An unfinished task needs its latest snapshots. A finished task or an array keeps them only until a retry
+        supersedes them.
         """
         referenced = referenced_archives(row)
         self.needed |= referenced.needed
@@ -64,10 +63,9 @@ class _SnapshotUsage:
         return name in self.needed or not self.superseded.issuperset(self.retained_by.get(name, ()))
 
     def mark_for(self, name: str) -> float | None:
-        """Return the sentinel last-use time that flags a snapshot archive for garbage collection, or None to keep it.
+        """Return an archive's garbage collection mark, or None if it is needed or not yet settled.
 
-        SPARE_UTC means that only older snapshots reference it, and EXPIRED_UTC that nothing does. It is kept while it
-        is needed, or while a worker report that references it may still arrive.
+        SPARE_UTC means that only older snapshots reference it, and EXPIRED_UTC that nothing does.
         """
         if self.is_needed(name) or name not in self.settled:
             return None
@@ -84,11 +82,10 @@ class SnapshotPruner:
         self._expired_at: dict[str, float] = {}  # monotonic
 
     async def prune(self, archives: ArchiveStore, store: Store, metadata: MetadataRows) -> None:
-        """Run one mark-and-sweep pass that deletes the archives of superseded snapshots.
+        """Run one mark-and-sweep pass over the archives of superseded snapshots.
 
-        A mark is a sentinel last-use time: SPARE_UTC if only older snapshots reference the archive, EXPIRED_UTC if no
-        row does. Marks the archives that are no longer needed, unmarks those that are needed again, and deletes those
-        that have been marked as expired for UNUSED_S. Raises OSError, StoreError, Overloaded.
+        Archives that are needed again are unmarked, and those marked as expired for UNUSED_S are deleted. Raises
+        OSError, StoreError, Overloaded.
         """
         used_utc = await asyncio.to_thread(self._read_archives, archives)
         if not used_utc:
@@ -115,10 +112,9 @@ class SnapshotPruner:
                     await asyncio.to_thread(archives.purge, name)
 
     def _read_archives(self, archives: ArchiveStore) -> dict[str, float]:
-        """List the file store, and return the last-use time of each archive that belongs to a snapshot.
+        """List the file store, and return the last-use time or mark of each archive that belongs to a snapshot.
 
-        For an archive already marked as spare or expired, that time is a sentinel. Also refreshes the
-        archive-to-snapshot mapping and drops archives that no longer exist.
+        Also refreshes the archive-to-snapshot mapping and drops archives that no longer exist.
         """
         known = self._snapshot_ids
         stored = archives.all()
@@ -129,10 +125,7 @@ class SnapshotPruner:
         return {name: used_utc for name, used_utc, _ in stored if self._snapshot_ids[name] is not None}
 
     async def _usage_by_known_tasks(self, store: Store) -> _SnapshotUsage:
-        """Determine which snapshot archives are still needed, without scanning the whole database.
-
-        Only the tasks that uploaded the archives are read, along with those that earlier scans found to reference them.
-        """
+        """Collect usage without a full scan, from the tasks that uploaded the archives or that earlier scans found."""
         by_task: defaultdict[bytes, dict[str, SnapshotId]] = defaultdict(dict)
         for name, snapshot in self._snapshot_ids.items():
             if snapshot is not None:
@@ -152,9 +145,7 @@ class SnapshotPruner:
     def _add_task_usage(self, row: TaskRow, task_archives: dict[str, SnapshotId], usage: _SnapshotUsage) -> None:
         """Record in `usage` which snapshot archives one task still needs, and which may be garbage-collected.
 
-        `task_archives` maps each stored archive that the task uploaded or references to its snapshot. An archive is
-        "settled" once no worker report that references it can still arrive; only then may it be deleted. A "spare"
-        archive is kept until its space is needed.
+        `task_archives` maps each stored archive that the task uploaded or references to its snapshot.
         """
         attempts = decode_record(row.record).attempts
         referenced = usage.add(row)
@@ -173,10 +164,9 @@ class SnapshotPruner:
                 self._snapshot_ids[name] = None  # The task keeps this archive, so later rounds skip it.
 
     async def _scan_all_tasks(self, names: set[str], usage: _SnapshotUsage, store: Store) -> None:
-        """Add to `usage` every task that references the archives in `names`, which are about to be pruned.
+        """Update `usage` by scanning all tasks for these archives, since retries and others may reference them too.
 
-        The whole database is scanned, because retries and other tasks may reference them too. An archive that turns out
-        to be needed is removed from `names`.
+        An archive that turns out to be needed is removed from `names`.
         """
         async for row, referenced in tasks_referencing(names, store, Query()):
             if names.isdisjoint(referenced):

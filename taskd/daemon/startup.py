@@ -85,7 +85,7 @@ class BackgroundTasks:
 
     @classmethod
     async def create(cls, stack: AsyncExitStack) -> BackgroundTasks:
-        """Create an instance tied to `stack`. When the stack closes, all coroutines are canceled and awaited."""
+        """Create an instance tied to `stack`. When the stack closes, all coroutines are cancelled and awaited."""
         background = cls(await stack.enter_async_context(asyncio.TaskGroup()))
         stack.callback(lambda: [task.cancel() for task in background._tasks])
         return background
@@ -340,8 +340,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Com
 def _open_shell(resources: Resources, mesh: Mesh, *, is_founder: bool) -> Shell:
     """Create the node's state machine and the I/O shell that drives it.
 
-    `is_founder` means that this process has just created the cluster key, so no other node can have the cluster's
-    tasks.
+    `is_founder` means that this process created the cluster key, so no other scheduler can exist.
     """
     config = resources.config
     runners = resources.runners
@@ -440,7 +439,7 @@ async def _handle_peer_request(
 ) -> ApiResponse:
     """Handle a peer's request: an internal one from the leader, or a relayed one if this node is the leader.
 
-    An internal route that ends in "/" matches as a prefix. All other requests go to the public API.
+    An internal route that ends in "/" matches as a prefix.
     """
     for path, handler in internal_routes.items():
         matches = request.path.startswith(path) if path.endswith("/") else request.path == path

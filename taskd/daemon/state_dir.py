@@ -179,10 +179,7 @@ def read_identity(state: StateDirectory, now_utc: float) -> Identity | None:
 
 
 def write_identity(state: StateDirectory, identity: Identity | None) -> None:
-    """Store the node identity to use at the next start. With None, delete it so that a new one is generated.
-
-    Raises ConfigError.
-    """
+    """Set the node identity for the next start. With None, a new one is generated. Raises ConfigError."""
     path = state.main / paths.IDENTITY_NAME
     if identity is not None:
         save_private(path, msgspec.json.format(msgspec.json.encode(identity)).decode(), force=True)
@@ -192,9 +189,9 @@ def write_identity(state: StateDirectory, identity: Identity | None) -> None:
 
 
 def _new_identity(state: StateDirectory, requested_id: int, now_utc: float) -> Identity:
-    """Generate a node's identity on its first start. If `requested_id` is 0, derive the node ID from the clock.
+    """Generate a new node's identity. A scheduler gets no store ID here, because its database holds one.
 
-    A scheduler gets no store ID here, because its database holds one. Raises ConfigError if the clock is before 2025.
+    If `requested_id` is 0, the node ID is derived from the clock, and a time before 2025 raises ConfigError.
     """
     # Use microseconds, because machines that are powered on together must get different IDs.
     node_id = requested_id or int((now_utc - YEAR_2025_S) * 1_000_000)

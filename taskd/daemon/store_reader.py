@@ -38,10 +38,9 @@ class StoreReader:
                 group.create_task(self._serve_reads())
 
     async def _serve_reads(self) -> None:
-        """Run the node's queued database reads one by one, and post each result to it as an event.
+        """Run the node's queued database reads sequentially, and post each result as an event.
 
-        A read is retried while the store is unavailable. If a shared database shows another leader's term, LeaderSeen
-        is posted first, so that the node does not mistake that leader's rows for its own.
+        A read is retried while the store is unavailable.
         """
         while True:
             read = await self._queue.get()
@@ -94,7 +93,7 @@ class LeaderWatch:
         self._failing_since: float | None = None  # monotonic
 
     async def run(self) -> None:
-        """Poll the leader's heartbeat in the database, and post each new one to the node. Runs until canceled.
+        """Poll the leader's heartbeat in the database, and post each new one to the node. Runs until cancelled.
 
         If this node leads, the same query writes its heartbeat.
         """

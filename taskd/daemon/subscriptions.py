@@ -37,11 +37,6 @@ class TaskWatch:
     def __init__(
         self, subscriptions: Subscriptions, before_reporting: Callable[[list[Change]], Awaitable[None]] | None = None
     ) -> None:
-        """Create a watch that waits for tasks to finish, initially for none.
-
-        `before_reporting` is awaited with each batch of results before `next` returns it, for example to wait for
-        replication.
-        """
         self._before_reporting = before_reporting
         # A tuple shared by all tasks that only this watch waits for, because there may be 100,000 of them.
         self.as_sole_watcher: tuple[TaskWatch, ...] = (self,)
@@ -69,7 +64,7 @@ class TaskWatch:
             self._buffer(change)
 
     def _buffer(self, change: Change) -> None:
-        """Buffer a finished task until the watcher calls `next`.
+        """Buffer a finished task for `next`.
 
         To bound memory use, reports beyond WATCH_BYTES_MAX in total are omitted and later read from disk.
         """
@@ -185,7 +180,7 @@ class Subscriptions:
         self._watches[task_id] = watch.as_sole_watcher if others is None else (*others, watch)
 
     def unsubscribe(self, task_id: bytes, watch: TaskWatch) -> None:
-        """Stop notifying this watch when the task finishes. Other watches of the task remain subscribed."""
+        """Stop notifying this watch when the task finishes."""
         watches = self._watches.pop(task_id, ())
         if watches is watch.as_sole_watcher:  # No other watch waits for this task.
             return
@@ -213,7 +208,7 @@ class Subscriptions:
                     watch.on_finished(change)
 
     def announce(self, changes: list[Change]) -> None:
-        """Deliver task state changes to the clients that wait for those tasks, and to the matching event streams."""
+        """Deliver task state changes to the watches and the matching event streams."""
         if self._watches:
             self.notify_watches(changes)
         if self._streams:

@@ -115,8 +115,7 @@ class DaemonTasks:
         """Durably accept all new tasks, atomically for up to ATOMIC_TASKS_MAX.
 
         A longer list is written in batches, interleaved with other users' tasks. All validation happens before the
-        first batch. `run` is the scheduled run that the tasks belong to, if any. With `may_use_reserve`, they may use
-        the queue capacity that is reserved for administrators.
+        first batch. `may_use_reserve` allows using the capacity reserved for administrators.
         """
         is_replicated = await self.protect_files(tasks)
         if not is_replicated and self._scheduler.settings.min_replicas and not self._scheduler.is_below_min_replicas:
@@ -127,11 +126,9 @@ class DaemonTasks:
         return receipt if is_replicated else Receipt(receipt.known, "local")
 
     async def _submit(self, tasks: list[ev.NewTask], run: ScheduledRun | None, may_use_reserve: bool) -> Receipt:
-        """Accept submitted tasks, choosing by their number how to write them.
+        """Accept a short list immediately, a longer one under its owner's write quota, and a huge one in batches.
 
-        Small submissions and scheduled runs (`run`) are accepted immediately. Larger ones wait for their owner's write
-        quota, and those too large to accept atomically are split into batches. `may_use_reserve` allows using the
-        capacity reserved for administrators.
+        A scheduled `run` is accepted immediately, whatever its size.
         """
         if len(tasks) <= SMALL_BATCH_ITEMS or run is not None:
             return await self._accept(tasks, may_use_reserve, run=run)
@@ -141,11 +138,10 @@ class DaemonTasks:
         return await self._submit_in_batches(tasks, may_use_reserve)
 
     async def _submit_in_batches(self, tasks: list[ev.NewTask], may_use_reserve: bool) -> Receipt:
-        """Submit a long list in batches of BATCH_TASKS, so that other users' tasks can be written in between.
+        """Accept a long list in batches of BATCH_TASKS, so that other users' tasks can be written in between.
 
-        Each batch tells the leader how much quota the remaining ones need, which it reserves. If a later batch still
-        fails, the error states how many tasks were accepted. `may_use_reserve` allows the quota set aside for
-        administrators.
+        Each batch carries the demand of the remaining ones, for which the leader reserves capacity. If a later batch
+        still fails, the error states how many tasks were accepted.
         """
         owner = tasks[0].spec.owner
         batches = [tasks[start : start + BATCH_TASKS] for start in range(0, len(tasks), BATCH_TASKS)]
@@ -341,10 +337,7 @@ class DaemonTasks:
         return self._delayed_tasks
 
     def _find_delayed_tasks(self) -> dict[bytes, bytes]:
-        """Find the running tasks that cannot store a snapshot or result, or have been in setup for too long.
-
-        Maps each task's ID to the ID of its array, or to b"" if it is not in one.
-        """
+        """Find the tasks that cannot store a snapshot or result, or have been in setup for too long."""
         leader = self._scheduler.leader
         tasks = leader.lifecycle.tasks_with_snapshot_problems() if leader is not None else []
         deliveries = (task for worker in self._scheduler.registry for task in worker.deliveries.values())

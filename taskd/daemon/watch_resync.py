@@ -21,10 +21,9 @@ RESYNC_S = 5.0
 
 
 async def resync_watches(shell: Shell, store: Store) -> None:
-    """Poll the database for watched tasks that finished without a notification, until canceled.
+    """Poll the database for watched tasks that finished without a notification, until cancelled.
 
-    Watches see only the commits that this node makes or streams, so a client could wait forever after a failover. This
-    polls repeatedly while this node is not the leader, and once per term as leader.
+    This polls repeatedly while this node is not the leader, and once per term as leader.
     """
     resynced_term: Term | None = None
     while True:

@@ -44,7 +44,6 @@ class DownloadedArchive:
     """A downloaded archive in an anonymous temporary file, which is closed when the archive is garbage-collected."""
 
     def __init__(self, name: str) -> None:
-        """Create an empty temporary file to download the archive `name` into. `count` will count all its files."""
         self.name = name
         self.files: list[ResultFile] = []  # the first LISTED_MAX
         self.count = 0

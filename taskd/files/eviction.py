@@ -143,11 +143,9 @@ def _select_for_resource(
     needs: Sequence[DiskUsage],
     in_transit: DiskUsage,
 ) -> list[StoredItem]:
-    """Select the stored items to delete to free either bytes or inodes, whichever `amount` extracts.
+    """Select the items to evict for one resource. `amount` extracts either bytes or inodes from a DiskUsage.
 
-    `needs` are the amounts of free space that tasks and daemons require. The goal is the largest one that can be met by
-    deleting unused caches and results. Caches go first, and no result is evicted for the `in_transit` space that
-    running uploads will soon free.
+    The goal is the largest need that can be met by deleting unused caches and results. See `select_evictions`.
     """
 
     def size(item: StoredItem) -> int:

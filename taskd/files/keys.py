@@ -34,10 +34,10 @@ def task_id_from_ticket(ticket: str) -> bytes | None:
 
 
 def task_key(secret: str, owner: str, origin: str, attempt: AttemptKey | None = None) -> str:
-    """Create the signed token that lets a task use the file server's socket on behalf of `owner`.
+    """Create the signed key that lets a task store results through files.sock, charged to `owner`.
 
-    `origin` is the kind of machine that submitted the task. With `attempt`, the token also proves that uploads belong
-    to that attempt.
+    `origin` is the role of the node that received the submission. With `attempt`, the key also proves that uploads
+    belong to that attempt.
     """
     permissions = f"{owner.encode().hex()}.{origin}"
     if attempt is not None:

@@ -74,7 +74,7 @@ class KnownFiles(Struct):
 
     @classmethod
     def load(cls, sandbox_root: str) -> KnownFiles:
-        """Load the record of an attempt's files that the user already has, because they were sent or returned.
+        """Load the record from a sandbox root.
 
         The task can tamper with it, so a missing, oversized or corrupt record counts as empty.
         """
@@ -86,10 +86,7 @@ class KnownFiles(Struct):
         return cls()
 
     def save(self, sandbox_root: str) -> None:
-        """Atomically write this list into the attempt's sandbox root, for later searches for leftover files.
-
-        Those skip the listed files, because the user already has them. Raises OSError.
-        """
+        """Atomically replace the record in a sandbox root. Raises OSError."""
         temporary = f"{sandbox_root}/{KNOWN_FILES_RECORD}-{os.getpid()}"
         try:
             with open(temporary, "xb") as file:

@@ -59,10 +59,7 @@ class NewTree:
             raise _error_for_member(error, header.name) from None
 
     def add_hard_link(self, name: str, other_tree: int) -> None:
-        """Hard-link the regular file `name` from an already unpacked tree, so that it is stored only once.
-
-        `other_tree` is that tree's directory descriptor.
-        """
+        """Hard-link the regular file `name` from the unpacked tree whose directory descriptor is `other_tree`."""
         try:
             self._make_directory(name.rpartition("/")[0])
             os.link(name, name, src_dir_fd=other_tree, dst_dir_fd=self._root_fd, follow_symlinks=False)
@@ -92,10 +89,7 @@ class NewTree:
             self.directories[name] = None
 
     def _record_link(self, header: Header) -> None:
-        """Validate an archive's symlink, and defer creating it until `finish` so that nothing is written through it.
-
-        Raises if it points outside the tree or its name is taken.
-        """
+        """Validate a symlink and defer it until `finish`. Raises if it escapes the tree or its name is taken."""
         if link_may_escape(header.name, header.target):
             raise InvalidRequest(f"{header.name!r} is a link that points outside the directory")
         if self.links.setdefault(header.name, header) is not header:

@@ -41,10 +41,9 @@ def file_state(status: os.stat_result) -> State:
 
 
 def link_target_state(path: str) -> State:
-    """Return a fingerprint of a file's metadata for detecting changes, following symlinks. Raises OSError.
+    """Return the stat fingerprint of a file, or of a symlink's target if it exists. Raises OSError.
 
-    Results follow symlinks, so an input symlink counts as changed only if its target changed. A broken symlink gets its
-    own fingerprint.
+    Results follow symlinks, so an input symlink counts as changed only if its target changed.
     """
     try:
         return file_state(os.stat(path))
@@ -53,10 +52,9 @@ def link_target_state(path: str) -> State:
 
 
 def result_name(stored_name: str) -> str:
-    """Convert a member name in a result archive to the relative path that the user sees.
+    """Convert a name in the archive to the path that the user sees, replacing each leading PARENT with `..`.
 
-    A tar file should not contain `..`, so files above the working directory are stored under the placeholder PARENT,
-    which is converted back here. Returns an empty string if the name consists only of PARENT components.
+    Returns "" if the name consists only of PARENT components.
     """
     if not stored_name.startswith(RESERVED_PREFIX):
         return stored_name
@@ -219,11 +217,10 @@ class ResultSearch:
                 yield directory
 
     def _stored_name(self, name: str) -> str:
-        """Return a result file's name in the archive: relative to the command's working directory, not to `root`.
+        """Convert a name relative to `root` into its name in the archive, relative to the working directory.
 
-        A pattern such as `../out/*` can match outside that directory. The name then goes up as many levels as the
-        matching pattern with the fewest `..`, each written as PARENT because a tar file should not contain `..`.
-        Returns "" for directories at or above that level.
+        The name goes up as many levels as the matching pattern with the fewest `..`, each written as PARENT. Returns ""
+        for directories at or above that level.
         """
         if not self._start:
             return name
@@ -262,9 +259,8 @@ class ResultSearch:
     ) -> None:
         """Search one path for result files: follow it if it is a symlink, then record a match or descend into it.
 
-        `is_match` says whether `name` matches a `fetch` pattern. `parents` are the enclosing directories, for cycle
-        detection, and `link` is the outermost symlink that led here, if any. Raises _NotReturned or OSError if the path
-        cannot be returned.
+        `parents` are the enclosing directories, for cycle detection, and `link` is the outermost symlink that led here.
+        Raises _NotReturned or OSError if the path cannot be returned.
         """
         if (basename := name.rpartition("/")[2]) == PARENT or basename.startswith(BACKUP_NAME):
             raise _NotReturned(f"{name!r} is a name reserved by taskd")

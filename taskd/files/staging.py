@@ -134,10 +134,7 @@ class Staging:
             self.unpack_after_files(stored.after_files)
 
     def unpack(self, archives: Sequence[int]) -> None:
-        """Unpack input archives, given as file descriptors, into the attempt's scratch directory.
-
-        The state of each input is recorded, so that it can later be told apart from the task's results.
-        """
+        """Unpack these open input archives, and record each file's state to tell it apart from results later."""
         self.require_space(archives)
         with self.new_tree(self._directory) as tree:
             for descriptor in archives:
@@ -153,10 +150,10 @@ class Staging:
         self._input_archives[name] = archive
 
     def unpack_after_files(self, descriptor: int) -> None:
-        """Unpack the result files of upstream tasks (`after_files`) into `inputs/`. Call this after `unpack`.
+        """Unpack upstream tasks' result files into `inputs/`, from their combined archives. Call after `unpack`.
 
-        `descriptor` is the file that combines their archives. Like input files, they are returned only if they change.
-        Sets `missing_inputs_warning` if files that an upstream task received and left unchanged are not available.
+        Like input files, they are returned only if they change. Sets `missing_inputs_warning` if matches that an
+        upstream task left unchanged are not available.
         """
         self.require_space([descriptor])
         inputs = os.path.join(self._transfer.directory, after_files.DIRECTORY)
@@ -185,9 +182,8 @@ class Staging:
     ) -> set[ManifestFile]:
         """Unpack one upstream task's results into the new directory `target`, and record them as input files.
 
-        `combined` is the concatenated archives of all upstream tasks. Files that the task was asked to return but did
-        not modify are only listed in its `manifest`, so they are extracted from its input archives; returns those that
-        were found. A result `../a` is unpacked as `a`, or under its name in the archive if `a` is taken.
+        Its unchanged matches are only listed in `manifest`, so they are extracted from its input archives; returns
+        those that were found. A result `../a` is unpacked as `a`, or under its name in the archive if `a` is taken.
         """
         if os.path.lexists(f"{self._directory}/{target}"):
             raise InvalidRequest(f"{target} was sent, but an earlier task's files need that name: rename one")
@@ -232,11 +228,10 @@ class Staging:
             self._directory = original
 
     def set_inputs(self, names: Sequence[str], applied: Collection[str]) -> None:
-        """Record which files of a resumed directory are unmodified inputs, as opposed to results.
+        """Replace the record of input files for a resumed directory, in which only `names` are unmodified.
 
-        Only `names` are unmodified. `applied` lists every input file that the directory has received, including any
-        that the task has since deleted. A symlink to a regular file counts as unchanged only if that file is also in
-        `names`.
+        `applied` lists every input file that the directory has received, including any that the task has since deleted.
+        A symlink to a regular file counts as unchanged only if that file is also in `names`.
         """
         self._input_links = {name: self._input_links[name] for name in names if name in self._input_links}
         states = {name: link_target_state(f"{self._directory}/{name}") for name in names}
@@ -271,20 +266,17 @@ class Staging:
         self._built.update(built)
 
     def _file_states(self) -> Iterator[tuple[str, State]]:
-        """Yield the relative name and stat fingerprint of everything in the directory, for detecting changes.
-
-        A symlink has the fingerprint of its target.
-        """
+        """Yield the relative name and `link_target_state` of everything in the directory."""
         for parent, directories, files in os.walk(self._directory):
             prefix = f"{parent}/".removeprefix(f"{self._directory}/")
             for name in (*directories, *files):
                 yield prefix + name, link_target_state(f"{parent}/{name}")
 
     def link_data(self, name: str, target: str, modified_ns: int | None, *, is_resumed: bool = False) -> None:
-        """Make shared `--data` available in a task's directory, as a symlink `name` that points to `target`.
+        """Create a symlink `name` to shared `--data` at `target`, and set its mtime if `modified_ns` is given.
 
-        Sets the link's mtime if `modified_ns` is given. `is_resumed` means that the directory is from an earlier
-        attempt: an existing symlink is then replaced, but anything else that the command put there is left alone.
+        In an earlier attempt's directory (`is_resumed`), an existing symlink is replaced, but anything else that the
+        command put there is left alone.
         """
         path = f"{self._directory}/{name}"
         if is_resumed and os.path.lexists(path):

@@ -87,7 +87,7 @@ class StoreConnection:
             raise _ERRORS.get(status, TaskdError)(message)
 
     def _build_request_head(self, method: str, name: str, size_bytes: int) -> bytes:
-        """Build the HTTP request line and headers for a request to the file server about the archive `name`."""
+        """Build the HTTP request line and headers for the archive `name`."""
         lines = [f"{method} /v1/files/{name} HTTP/1.0", "Host: taskd", f"Authorization: Bearer {self._transfer.key}"]
         lines.append(f"Content-Length: {size_bytes}")
         if size_bytes:

@@ -57,10 +57,7 @@ class VerifyingReader(io.FileIO):
 
 
 def read_stored(descriptor: int, name: str, start: int, size: int = READ_CHUNK_BYTES) -> bytes:
-    """Read a byte range of the archive `name` from its open descriptor.
-
-    A disk read error (EIO) raises FilesCorrupt, like any other damaged archive. Other errors raise OSError.
-    """
+    """Read a byte range of the open archive `name`. Raises FilesCorrupt on EIO, otherwise OSError."""
     try:
         return os.pread(descriptor, size, start)
     except OSError as error:

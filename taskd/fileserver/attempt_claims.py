@@ -46,9 +46,9 @@ class CheckedClaim(Struct, frozen=True, tag=True):
 
 
 def verify_claim(claim: AttemptClaim, row: TaskRow) -> ClaimVerdict:
-    """Authorize a worker's upload by checking in the task's row that it was assigned the claimed attempt.
+    """Check against the task's row whether the uploading node was assigned the attempt that it claims.
 
-    The attempt must be running or presumed lost. A snapshot must also carry that attempt's fencing token, and must not
+    The attempt must be running or presumed lost. A snapshot must also carry that attempt's fence, and must not
     reference another task's retry chain. The verdict is UNKNOWN if the row does not list the attempt.
     """
     if row.state == SUCCEEDED or row.owner != claim.owner:
@@ -80,10 +80,7 @@ class ClaimChecker:
         self._response_received = asyncio.Event()
 
     async def check(self, claim: AttemptClaim) -> ClaimVerdict:
-        """Ask the daemon whether an upload really belongs to an attempt that was assigned to the uploading worker.
-
-        Queries are sent one at a time, so that workers cannot flood the daemon. Returns UNKNOWN on timeout.
-        """
+        """Request the daemon's verdict on a claim, one query at a time. Returns UNKNOWN on timeout."""
         try:
             async with asyncio.timeout(RESPONSE_TIMEOUT_S), self._lock:
                 self._send(claim)

@@ -399,8 +399,8 @@ class ArchiveStore:
     def apply_remote_clean(self, name: str, cleaned_utc: float) -> None:
         """Apply a `taskd clean` from another scheduler, unless the archive has been used since.
 
-        An evictable archive is deleted immediately. Others are only marked as expired, because a task in our database
-        may still need them. A tombstone records the deletion in both cases.
+        An evictable archive is deleted immediately. Others are only released, because a task in our database may still
+        need them.
         """
         cleaned_utc = min(cleaned_utc, time.time())
         with contextlib.suppress(FileNotFoundError):
@@ -419,10 +419,10 @@ class ArchiveStore:
         return cleaned_utc is not None and not self._was_used_after_clean(used_utc, cleaned_utc)
 
     def _was_used_after_clean(self, used_utc: float, cleaned_utc: float) -> bool:
-        """Whether an archive was uploaded or used again after `taskd clean` deleted it, and so must be kept.
+        """Whether a last-use time shows that an archive was uploaded or used again after `taskd clean` deleted it.
 
-        This compares the deletion time with a replica's last-use time. `extend_expiry` sets backdated times without any
-        real use, so times in the range that it could have set do not count.
+        `extend_expiry` sets backdated times without any real use, so times in the range that it could have set do not
+        count.
         """
         may_be_extension = not self.is_expired(used_utc) and used_utc <= min(
             self._backdated_utc(), time.time() - UNREFERENCED_TTL_S
@@ -471,10 +471,9 @@ class ArchiveStore:
         self._require_space(size + FILE_OVERHEAD_BYTES, uploader, is_result)
 
     def receive_replica(self, name: str, size: int, uploader: Uploader, used_utc: float | None) -> Upload:
-        """Reclaim space for an archive replicated from another scheduler, and return the Upload to write it to.
+        """Like `receive`, but for a replica from another scheduler, which already checked the uploader's quota.
 
-        Unlike `receive`, this ignores the uploader's quota, which that scheduler already checked. `used_utc` is the
-        archive's last-use time, or None for now.
+        `used_utc` is the archive's last-use time, or None for now.
         """
         self._reclaim_space(size + FILE_OVERHEAD_BYTES, uploader._replace(is_admin=True, machine=""), is_result=True)
         return self._start_upload(
@@ -506,9 +505,9 @@ class ArchiveStore:
                 self._drop_snapshot(name)
 
     def _drop_snapshot(self, name: str) -> None:
-        """Free space by deleting an obsolete snapshot's archive, and release its share of the uploader's quota.
+        """Delete and uncharge an obsolete snapshot's archive.
 
-        The archive survives if it was just used again, or if the daemon just made it evictable.
+        It survives if it was just renewed, or if the daemon just made it evictable.
         """
         if not self.is_evictable(name):  # Otherwise the daemon just retired it.
             self.purge(name)
@@ -516,10 +515,9 @@ class ArchiveStore:
             self._uncharge(name)
 
     def _require_space(self, size: int, uploader: Uploader, is_result: bool) -> list[str]:
-        """Raise TooLarge or DiskFull unless an upload of `size` bytes would fit after all possible deletions.
+        """Raise TooLarge or DiskFull unless `size` bytes would fit after all possible deletions.
 
-        Deletes nothing. Returns the obsolete snapshot archives that the caller may delete to free the space, in
-        deletion order, or [] if the upload already fits.
+        Returns the obsolete snapshot archives for the caller to delete, in order, or [] if the upload already fits.
         """
         self._check_size(size, uploader, is_result)
         if self._space_error(size, uploader, is_result) is None:
@@ -543,11 +541,11 @@ class ArchiveStore:
         return disk.f_bavail * disk.f_frsize - self.free_min_bytes
 
     def _replaceable_snapshots(self, uploader: Uploader) -> tuple[list[str], list[str]]:
-        """Return the (obsolete, superseded) snapshot archives that may be deleted to fit `uploader`'s upload.
+        """Return the (obsolete, superseded) snapshot archives whose space an upload from `uploader` may use.
 
         Obsolete archives were marked by the daemon (daemon/snapshot_pruning.py). They are in deletion order: expired
-        ones before spare ones (which only an older snapshot references), and within each kind, those of the same user
-        and task first.
+        before spare (referenced only by an older snapshot), and within each kind, those of the same user and task
+        first.
 
         If the upload is a result, it supersedes its task's other snapshots. They are deleted only after the result is
         stored, so the store briefly holds both.
@@ -623,9 +621,8 @@ class ArchiveStore:
     def _free_bytes(self, uploader: Uploader, is_result: bool) -> dict[str, float]:
         """Return this uploader's remaining bytes under each quota, keyed by the quota's name for error messages.
 
-        There are two quotas: how full the store may get (inputs must leave space for results), and one user's share of
-        the space that others do not use. For a machine with only a worker key, both apply again within that machine's
-        portion of the store.
+        The quotas are the store's fill limit and the user's share of the space that others do not use. If
+        `uploader.machine` is set, both apply again within that machine's portion of the store.
         """
         share = _max_fill_ratio(uploader, is_result)
         user_share = USER_SHARE if uploader.is_limited else 1.0
@@ -733,7 +730,7 @@ class Upload:
     """An archive being received. Renamed to its final name once complete and durable. Thread-safe."""
 
     def __init__(self, path: Path, size_bytes: int, used_utc: float, uploader: Uploader, node_name: str) -> None:
-        """Open a temporary file for an archive that will be stored at `path`, with `used_utc` as its last use."""
+        """Open a temporary file for the archive `path`. `used_utc` becomes its last-use time."""
         self.path = path
         self.size_bytes = size_bytes
         self._node_name = node_name
@@ -747,7 +744,7 @@ class Upload:
         self._file = open(os.open(self.temporary, _NEW_FILE_FLAGS, 0o600), "wb")  # noqa: SIM115 # see `close`
         self._writer = HashingWriter(self._file)
         self._synced_bytes = 0
-        self._lock = threading.Lock()  # A canceled request may call `close` while a thread is still writing.
+        self._lock = threading.Lock()  # A cancelled request may call `close` while a thread is still writing.
 
     @property
     def missing_bytes(self) -> int:

@@ -62,10 +62,10 @@ class EvictableReplicator:
         return EvictableListing(self._store.list_evictable(), self._store.tombstones.times("cleaned"))
 
     async def look_up(self, lookup: ArchiveLookup, *, should_query_others: bool) -> AbsentArchives:
-        """Return the requested archives that are missing, each with its deletion record, or None if it has none.
+        """Return the requested archives that are absent, each with its tombstone or None.
 
-        With `should_query_others`, an archive counts as missing only if no reachable scheduler has it either. With
-        `lookup.should_retain`, those that exist are protected from eviction, because a new task needs them.
+        With `should_query_others`, an archive is absent only if no reachable scheduler has it either. With
+        `lookup.should_retain`, those that exist are retained for at least an hour.
         """
         if lookup.should_retain:
             await asyncio.to_thread(self._store.retain_for_task, lookup.names)
@@ -85,11 +85,10 @@ class EvictableReplicator:
         return absent
 
     async def _query_scheduler(self, port: FilesPort, absent: AbsentArchives, *, should_retain: bool) -> None:
-        """Ask another scheduler for the archives that we are missing, and remove those that it has from `absent`.
+        """Query another scheduler about the archives in `absent`, and remove those that it has from the dict.
 
-        `absent` maps each name to its tombstone (deletion record), if any. If the other scheduler is also missing an
-        archive, its tombstone replaces ours. Archives deleted by `taskd clean` are skipped, because that applies to all
-        schedulers. `should_retain` protects the archives that are found from eviction, because a new task needs them.
+        If it is also missing one, its tombstone (if any) replaces ours. Cleaned archives are skipped, because
+        `taskd clean` applies to all schedulers.
         """
         names = [name for name, deletion in absent.items() if deletion is None or deletion.reason != "cleaned"]
         if not names:
@@ -103,9 +102,9 @@ class EvictableReplicator:
                 del absent[name]
 
     async def sync_forever(self) -> None:
-        """Keep deletions, and archives past their retention time, in sync with the other schedulers.
+        """Periodically sync deletions and evictable archives with the other schedulers, until cancelled.
 
-        Runs until canceled. The next round starts early after a failure, or when `compare_now` is set.
+        The next round starts early after a failure, or when `compare_now` is set.
         """
         while True:
             self.compare_now.clear()
@@ -119,10 +118,9 @@ class EvictableReplicator:
                 await asyncio.wait_for(self.compare_now.wait(), delay_s)
 
     async def sync_with(self, port: FilesPort) -> None:
-        """Apply another scheduler's `taskd clean` deletions, and replicate as many of its evictable archives as fit.
+        """Apply another scheduler's `taskd clean` deletions, and fetch its evictable archives into free space.
 
-        Evictable archives are past their retention time, so they are fetched only into free space and stay evictable
-        here. Raises Unavailable, OSError.
+        They stay evictable here. Raises Unavailable, OSError.
         """
         remote = await self._request(port, "GET", LISTING_NAME, None, EvictableListing, STALL_TIMEOUT_S)
         missing = await asyncio.to_thread(self._apply_listing, remote)

@@ -27,7 +27,6 @@ class EvictionQueue:
     """Evictable archives in eviction order. Performs no I/O."""
 
     def __init__(self, archives: Iterable[EvictableArchive]) -> None:
-        """Group the archives by owner, each owner's in eviction order, and sum their sizes per owner."""
         self.bytes_by_owner = Counter[str]()
         self._by_owner = defaultdict[str, list[EvictableArchive]](list)  # Each list is evicted from the end.
         for archive in sorted(archives, key=lambda archive: (archive.eviction_order, archive.name), reverse=True):
@@ -65,7 +64,7 @@ class StoreEvictor:
         self._lock = asyncio.Lock()
 
     async def maintain_free_space(self) -> None:
-        """Keep enough disk space free for the database and for tasks on the same disk. Runs until canceled."""
+        """Keep enough disk space free for the database and for tasks on the same disk. Runs until cancelled."""
         while True:
             with contextlib.suppress(OSError):  # Uploads hit the same error and report it.
                 await self.refresh()

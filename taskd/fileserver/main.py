@@ -212,9 +212,9 @@ class FilesConnection(HttpConnection):
         self._file_server.worker_connections.discard(self)
 
     def move_to_counter(self, counter: Counter[str] | None) -> None:
-        """Charge this connection to its source in `counter`, instead of in the previous counter.
+        """Count this connection against its source's limit in `counter` instead of the previous one, if any.
 
-        The counters enforce per-source connection limits. None stops counting the connection.
+        None stops counting it.
         """
         if self._connection_counter is not None:
             self._connection_counter -= Counter((self.source,))
@@ -400,8 +400,8 @@ class FileServer:
     async def _serve_stream(self, request: web.BaseRequest, client: FilesConnection) -> web.Response:
         """Relay one end of an interactive stream (`taskd exec`, `-t` or `--port`) until it closes.
 
-        Streams can last for hours, so they are counted separately from file transfers. Raises Unavailable if the
-        connecting user or machine has too many open.
+        Streams can last for hours, so they are counted separately from file transfers. Raises Unavailable if the source
+        has too many open.
         """
         is_local = not client.node_id
         if client.caller is not None:
@@ -478,8 +478,7 @@ class FileServer:
     ) -> web.Response:
         """Store an uploaded archive if this node is the leader, otherwise forward it to the leader.
 
-        `task_permissions` is set if a task authenticated with its own key, which makes the upload a result or snapshot.
-        A result from a machine with only the worker key is verified against the attempt that it claims to belong to.
+        `task_permissions` is set if the client presented a task key, which makes the upload a result or snapshot.
         """
         is_result = task_permissions is not None or (client.node_id != 0 and _RESULT_HEADER in request.headers)
         snapshot_id = SnapshotId.parse(request.headers.get(SNAPSHOT_HEADER, "")) if is_result else None
@@ -578,10 +577,9 @@ class FileServer:
             return web.Response(status=response.status, body=body, content_type="application/json")
 
     async def _delete(self, request: web.BaseRequest, client: FilesConnection, name: str) -> web.Response:
-        """Handle DELETE: release an archive, so that it is retained only while unfinished tasks need it.
+        """Release an archive on all schedulers, so that it is retained only while unfinished tasks need it.
 
-        The leader applies this to all replicas, and other nodes forward a local client's request to it. Releasing
-        another user's archive is a no-op rather than an error, because two users can upload the same bytes.
+        Releasing another user's archive is a no-op rather than an error, because two users can upload the same bytes.
         """
         requester = _resolve_uploader(request, client, None)
         is_for_user = not requester.is_admin and (not client.node_id or USER_HEADER in request.headers)
@@ -603,10 +601,10 @@ class FileServer:
     async def _renew_or_release_pack(
         self, request: web.BaseRequest, name: str, uploader: Uploader, client: FilesConnection
     ) -> web.Response:
-        """Extend the life of (POST) or give up (DELETE) a pack: one archive of a `resume` task's snapshot.
+        """Renew (POST) or release (DELETE) a pack, which is one archive of a snapshot.
 
-        A task renews the packs that its next snapshot reuses, so that they are not deleted. It may release only those
-        that it uploaded for the same snapshot. Non-leaders forward the request.
+        A task renews the packs that its next snapshot reuses, and may release only those that it uploaded for the same
+        snapshot. Non-leaders forward the request.
         """
         snapshot_id = SnapshotId.parse(request.headers[SNAPSHOT_HEADER])
         assert snapshot_id is not None
@@ -632,9 +630,9 @@ class FileServer:
             ) from None
 
     async def _replicate_and_count(self, name: str) -> web.Response:
-        """Ensure that an archive that a new task needs is stored here, renew its expiry, and replicate it.
+        """Fetch, renew and replicate an archive that a new task needs.
 
-        Responds with the number of schedulers that have it, or 1 if replication takes longer than REPLICATION_WAIT_S.
+        Responds with its replica count, or 1 if replication takes longer than REPLICATION_WAIT_S.
         """
         await self._fetch_with_timeout(name)
         self._store.renew(name)
@@ -652,10 +650,9 @@ def _is_pack_request(request: web.BaseRequest) -> bool:
 
 
 def _request_kind(request: web.BaseRequest) -> str:
-    """Return the category under which a request's failures are counted for problem reports, such as "uploads".
+    """Classify a request for FailedRequests.
 
-    Requests that can fail independently get different kinds, so that a success of one does not hide failures of
-    another.
+    Requests that can fail independently get different kinds, so that one's success does not hide another's failures.
     """
     if request.path.startswith(STREAMS_PATH):
         return "streams"
@@ -739,10 +736,7 @@ def _resolve_uploader(
 
 
 async def _serve(control: socket.socket, local: socket.socket, remote: socket.socket | None = None) -> None:
-    """Receive the setup from the daemon over `control`, serve until the daemon closes it, and exit the process.
-
-    `local` is files.sock. `remote` is the file port, which only schedulers have.
-    """
+    """Receive the daemon's setup over `control`, run the file server, and exit the process."""
     setup = msgspec.msgpack.decode(control.recv(MESSAGE_BYTES_MAX), type=Setup)
     control.setblocking(False)
     await FileServer(setup, control).serve(local, remote)

@@ -168,11 +168,10 @@ class ArchiveReplicator:
         return None
 
     async def release(self, name: str, *, is_cleaned: bool = False) -> None:
-        """Let an archive be purged once no unfinished task references it, here and on all connected schedulers.
+        """Release an archive here and, best effort, on all connected schedulers.
 
-        The others are notified (best effort) because this scheduler could otherwise delete it before they have synced,
-        and would fetch it again. `is_cleaned` means that the daemon deleted it for `taskd clean`, so the others delete
-        it immediately.
+        Otherwise this scheduler could delete it before the others have synced, and would fetch it again. `is_cleaned`
+        means that the daemon deleted it for `taskd clean`, so the others delete it immediately.
         """
         self._store.release(name)
         headers = {USED_HEADER: str(RELEASED_UTC)} | ({CLEANED_HEADER: "1"} if is_cleaned else {})
@@ -181,10 +180,7 @@ class ArchiveReplicator:
         )
 
     async def _release_at(self, port: FilesPort, name: str, headers: dict[str, str]) -> None:
-        """Tell another scheduler that an archive is no longer needed, so that it can purge its replica.
-
-        The notice is carried in the `headers` of a HEAD request. Failures are ignored.
-        """
+        """Notify one scheduler, with a HEAD request, that an archive is no longer needed. Ignores failures."""
         with contextlib.suppress(Unavailable):
             async with self._other_schedulers.request(
                 port, "HEAD", name, headers=headers, timeout=aiohttp.ClientTimeout(RELEASE_TIMEOUT_S)
@@ -192,10 +188,9 @@ class ArchiveReplicator:
                 pass
 
     async def _download(self, name: str, used_utc: float | None) -> None:
-        """Download an archive into the local store from the first scheduler that has it, trying the leader first.
+        """Download an archive from the first scheduler that has it, trying the leader first.
 
-        `used_utc` is the last-use time to record for it; None means now. If all fail, the most informative error is
-        raised.
+        `used_utc` is the last-use time to record; None means now. If all fail, the most informative error is raised.
         """
         cluster = self._other_schedulers.cluster
         best_error: TaskdError = self._store.not_found_error(name)
@@ -255,10 +250,7 @@ class ArchiveReplicator:
             await self.receive_upload(upload, response.content)
 
     async def _cancel_prefetches(self) -> None:
-        """Cancel all speculative downloads, to free their reserved disk space for an archive that is needed now.
-
-        A prefetch might otherwise hold its space indefinitely, waiting on an upload from a dead worker.
-        """
+        """Cancel all prefetches to release their reserved space. One may be following a dead worker's upload."""
         prefetches = list(self._prefetches.values())
         for prefetch in prefetches:
             prefetch.cancel()
@@ -302,7 +294,7 @@ class ArchiveReplicator:
         return "".join(f"{name} {used_utc}\n" for name, used_utc, _ in archives).encode()
 
     async def sync_forever(self, report: Callable[[Comparison], object]) -> None:
-        """Periodically compare with the other schedulers and fetch missing archives, until canceled."""
+        """Periodically compare with the other schedulers and fetch missing archives, until cancelled."""
         while True:
             self.compare_now.clear()
             if delay_s := await self.sync_once(report):
@@ -421,7 +413,7 @@ def _archive_count_text(count: int) -> str:
 async def _single_flight(
     running: dict[str, asyncio.Task[_Result]], name: str, operation: Callable[[], Coroutine[Any, Any, _Result]]
 ) -> _Result:
-    """Run `operation` once for all concurrent callers with the same name. It continues if they are canceled."""
+    """Run `operation` once for all concurrent callers with the same name. It continues if they are cancelled."""
     return await asyncio.shield(_start_once(running, name, operation))
 
 

@@ -118,10 +118,9 @@ class StreamRelay:
                 await asyncio.wait_for(end.closed.wait(), CHECK_INTERVAL_S)
 
     async def _splice_to_leader(self, leader: FilesPort, request: bytes, transport: asyncio.Transport) -> SplicedEnd:
-        """Proxy a local client's or shim's stream connection to the leader, which joins the stream's two ends.
+        """Splice a local end to a new connection to the leader, and send `request` on it.
 
-        `request` is sent first on the new connection. The leader's response is not parsed here; it is relayed like all
-        later bytes.
+        The leader's response is not parsed here; it is relayed like all later bytes.
         """
         outgoing = await self._other_schedulers.connect(leader)
         if transport.is_closing():

@@ -38,10 +38,9 @@ def installation_containing(path: str, programs: Path) -> Path | None:
 
 
 def link_command(steps: InstallSteps, programs: Path, command: Path, executable: str | None) -> None:
-    """Make the `taskd` command run `executable`, through the symlinks `command` -> `programs`/current.
+    """Point the `command` symlink at `executable` via `programs`/current. None removes both symlinks.
 
-    If `executable` is None, both symlinks are removed. A command installed by another tool is left alone. Does nothing
-    when installing into a root other than /.
+    A command installed by another tool is left alone.
     """
     if steps.is_image:
         return

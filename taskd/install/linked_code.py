@@ -49,10 +49,9 @@ def _package_directories(program: Path) -> list[Path]:
 
 
 def _linked_directories(packages: Path) -> Iterator[tuple[Path, Path]]:
-    """Yield (metadata path, directory) for each directory that this site-packages adds to the import path.
+    """Yield (source, directory) for each directory that a .pth file or editable install makes importable.
 
-    These come from .pth files and editable installs, which are only read, never executed. The caller checks that
-    untrusted users cannot write there.
+    The files are only read, never executed.
     """
     for file in sorted(packages.glob("*.pth")):
         with contextlib.suppress(OSError):

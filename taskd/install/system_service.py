@@ -285,10 +285,7 @@ class SystemService:
         return directories
 
     def _roles_of_user_service(self) -> list[str]:
-        """Return the roles enabled in the taskd user service of whoever ran sudo, which the system service replaces.
-
-        Empty if there is no such user, or root cannot read the user's units.
-        """
+        """Return the enabled roles of the sudo user's service. Empty without a sudo user, or if unreadable."""
         if self._sudo_user is None:
             return []
         xdg_config = Path(takeover.default_directories(self._sudo_user).config).parent
@@ -302,10 +299,9 @@ class SystemService:
         self._steps.run("runuser", "--user", user.pw_name, "--", "env", "--ignore-environment", *variables, *command)
 
     def _select_keys(self, request: InstallRequest, user_directories: paths.BaseDirectories | None) -> Keys | None:
-        """Choose the cluster key for the system service, or return None if there is none yet.
+        """Return the key from the request, else the sudo user's, else one that root imported, else None.
 
-        The key in the request comes first, then that of the user who ran sudo, then one that root imported. Raises
-        ConfigError if this machine belongs to another cluster.
+        Raises ConfigError if this machine belongs to another cluster.
         """
         keys = request.keys
         if user_directories is not None:

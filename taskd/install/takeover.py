@@ -86,10 +86,9 @@ def stop_daemons(steps: InstallSteps, directories: paths.BaseDirectories) -> Non
 
 
 def move_scheduler(steps: InstallSteps, source: Path, target: Path, owner: pwd.struct_passwd | None = None) -> None:
-    """Move a scheduler's state (its tasks and node ID) from one state directory to another, for an install.
+    """Move a scheduler's state to the state directory `target`, unless that already has one.
 
-    Skipped if `target` already has a scheduler's state. The old directory is kept under another name. `owner`, if
-    given, becomes the owner of the files. Raises StepFailed.
+    The old directory is kept under another name. Raises StepFailed.
     """
     old = source / "scheduler"
     new = target / "scheduler"

@@ -19,10 +19,9 @@ TASKS_DIRECTORY = f"{os.path.dirname(DIRECTORY)}/tasks"  # see worker/supervisor
 
 
 def free_user(name: str) -> None:
-    """Wipe a pooled system user that ran one owner's tasks, so that it can be leased to another owner.
+    """End a pool user's lease and wipe its data, so that it can be leased to another owner.
 
-    This ends the lease, and deletes the user's home, kept directories, temporary files, IPC objects and cached data.
-    Raises TaskdError, OSError.
+    Deletes its home, kept directories, temporary files, IPC objects and cached data. Raises TaskdError, OSError.
     """
     leases = Leases()
     if name not in NAMES or leases.is_free(name):

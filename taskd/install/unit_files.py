@@ -153,11 +153,10 @@ def untrusted_ancestor(path: Path) -> Path | None:
 
 
 def _isolated_command(program: Sequence[str]) -> Sequence[str]:
-    """Return the command for the systemd units: `program`, but ignoring `.pth` files if it uses this Python.
+    """Return the command for the units: `program`, but ignoring `.pth` files if it uses this Python.
 
-    An administrator may later add an editable package to this Python environment. Ignoring `.pth` files prevents that
-    code from running as root or reading the cluster key. The standalone executable and managed installations do not
-    need this.
+    Otherwise an editable package that is added later could run as root or read the cluster key. The standalone
+    executable and managed installations do not need this.
     """
     path = Path(program[0])
     directories = (path.parent, path.resolve().parent)  # The script may be a link in /usr/local/bin.

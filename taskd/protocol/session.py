@@ -304,10 +304,9 @@ class PeerSession:
         self.round_trip_s, self.clock_offset_s = min(self._round_trips)
 
     def _ping(self, now: float) -> None:
-        """Queue a heartbeat ping and schedule the next.
+        """Queue a ping and schedule the next.
 
-        Its reply is used to measure the round-trip time and clock offset, unless an earlier measurement is still
-        outstanding.
+        The ping measures the round-trip time and clock offset, unless an earlier measurement is outstanding.
         """
         self._ping_number += 1
         self._pinged_at = now

@@ -85,9 +85,9 @@ class LeaderContext:
         self.outbox.after_durable(Continue(on_durable))
 
     def read(self, make_effect: ReadEffect, callback: Callable[[Any, float], None]) -> None:
-        """Start a database read, and call `callback` with the result unless this leadership has ended by then.
+        """Start a database read, and call `callback` with the result unless this term has ended by then.
 
-        `make_effect` builds the read request. The result includes everything that is durable now.
+        The result includes everything that is durable now.
         """
 
         def on_result(event: Any, now: float) -> None:

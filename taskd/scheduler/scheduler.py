@@ -156,9 +156,9 @@ class Scheduler:
         )
 
     def is_being_replicated(self, commit_id: msg.CommitId) -> bool:
-        """Whether we made this commit as the current leader, and an in-sync standby has yet to acknowledge it.
+        """Whether an in-sync standby has yet to acknowledge this commit of our current term.
 
-        If so, the caller can post a ReplicationAwaited event to wait until the commit would survive a failover.
+        Post a ReplicationAwaited event to wait for the acknowledgment.
         """
         leader = self.leader
         return (

@@ -62,7 +62,7 @@ class Signer:
         return blake2s(_pack(self._term_key, task_id, attempt_number, lsn)).digest()[:SIGNATURE_BYTES]
 
     def verify_attempt(self, key: AttemptKey) -> bool:
-        """Whether an attempt key that a worker sent back was signed by a scheduler, and so is not forged."""
+        """Whether an attempt key has a valid scheduler signature."""
         for secret in self._accepted_secrets:
             block = _pack(_term_key(key.term, secret), key.task_id, key.number, key.lsn)
             expected = blake2s(block).digest()[:SIGNATURE_BYTES]
@@ -71,10 +71,7 @@ class Signer:
         return False
 
     def verified_keys(self, keys: Iterable[AttemptKey]) -> Iterator[AttemptKey]:
-        """Yield the attempt keys that a leader really signed, so that a worker cannot report forged attempts.
-
-        After FORGED_MAX invalid keys, all remaining keys are skipped.
-        """
+        """Yield the attempt keys that have a valid signature, stopping after FORGED_MAX invalid ones."""
         forged = 0
         for key in keys:
             if self.verify_attempt(key):
@@ -87,8 +84,7 @@ class Signer:
     def digests(self, text: str) -> list[bytes]:
         """Return keyed hashes of `text` under the current and the previous cluster key, in that order.
 
-        They seed deterministic task IDs, as for an Idempotency-Key or a scheduled run, that only schedulers can
-        compute.
+        They seed deterministic task IDs that only schedulers can compute.
         """
         return [
             blake2b(text.encode(), digest_size=SIGNATURE_BYTES, key=secret, person=b"taskd ids").digest()

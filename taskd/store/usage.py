@@ -86,10 +86,9 @@ _decode_reservation = msgspec.msgpack.Decoder(_ResourceRequest).decode
 
 
 def sum_usage(rows: Iterable[UsageColumns], query: UsageQuery) -> UsagePage:
-    """Sum one page of the usage report: the resources reserved and used in the period, by `query.by` group.
+    """Sum the resources reserved and used in the query's period, grouped by `query.by`.
 
-    `rows` must be sorted by ID. The page ends after USAGE_PAGE_BYTES of them. Raises msgspec.DecodeError if a row is
-    corrupt.
+    `rows` must be sorted by ID. Stops after reading USAGE_PAGE_BYTES. Raises msgspec.DecodeError if a row is corrupt.
     """
     groups: defaultdict[str | int, UsageSums] = defaultdict(UsageSums)
     first_finished_utc: float | None = None

@@ -48,10 +48,10 @@ class AddressBook:
         self._unverified: OrderedDict[int, _Hint] = OrderedDict()
 
     def add(self, node_id: int, name: str, addresses: Sequence[str], until: float = inf) -> int | None:
-        """Record that a node was announced, for example over mDNS, under `name` at these addresses until `until`.
+        """Record a node's announcement `name`, which lists these addresses and expires at `until`.
 
-        Anyone on the LAN can announce, so the number of nodes that were never reached (unverified) is limited. Returns
-        the ID of the oldest one if it had to be evicted, else None.
+        Anyone on the LAN can announce, so the number of unverified nodes is limited. Returns the ID of the evicted one,
+        if any.
         """
         dropped: int | None = None
         hint = self._verified.get(node_id)
@@ -76,9 +76,9 @@ class AddressBook:
                 self._unverified.pop(node_id, None)
 
     def on_reached(self, node_id: int, name: str, address: str, now: float) -> None:
-        """Record the address at which we connected to a node, so that unverified announcements cannot displace it.
+        """Record the address at which we reached a node, so that announcements cannot displace it.
 
-        `name` is the node's mDNS name. Beyond VERIFIED_MAX nodes, the least recently reached one is dropped.
+        `name` is the name under which the node announces itself, or "" if unknown.
         """
         hint = self._verified.pop(node_id, None) or self._unverified.pop(node_id, None) or _Hint()
         self._verified[node_id] = hint

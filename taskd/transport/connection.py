@@ -391,10 +391,10 @@ class Connection(asyncio.Protocol):
         self.close(reason)
 
     def close(self, reason: str, is_rejection: bool = False, *, is_key_error: bool = False) -> None:
-        """Close the peer connection immediately. The mesh is notified only once, with the first reason.
+        """Close immediately. The mesh is notified only once, with the first reason.
 
-        `is_rejection` marks a failed handshake or a violation of the protocol or a limit, which is logged and recorded
-        for the problem list. `is_key_error` adds that the cluster key was the cause.
+        `is_rejection` marks a failed handshake or a protocol violation, which the mesh logs. `is_key_error` means that
+        the cluster key was the cause.
         """
         if self._is_closed:
             return

@@ -56,10 +56,7 @@ class Dialer:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def start(self, target: int | str) -> None:
-        """Keep a connection to `target`, a node ID or an address, from now on, redialing whenever it is lost.
-
-        If the target is already in backoff, dial immediately.
-        """
+        """Keep dialing `target`, a node ID or an address, from now on. If it is in backoff, dial immediately."""
         if target in self._tasks:
             if self._mesh.connection_to(target) is None:
                 self._wake_events[target].set()

@@ -92,10 +92,7 @@ class Keys(Struct, frozen=True):
 
     @property
     def _all_as_replaced(self) -> tuple[ReplacedKey, ...]:
-        """All current and earlier keys, newest first, reduced to what the key file keeps of them after a rotation.
-
-        That is each key's fingerprint and, on a scheduler, its signing secret.
-        """
+        """All keys as ReplacedKey records, the current one first."""
         return (
             *(ReplacedKey.from_key(key) for key in (self.current, self.previous) if key is not None),
             *self.replaced,
@@ -169,10 +166,7 @@ def parse_keys(text: str) -> Keys:
 
 
 def _parse_replaced(line: str) -> tuple[ReplacedKey, ...]:
-    """Parse a key file's list of rotated-out keys: the line `replaces FINGERPRINT[:SECRET] …`.
-
-    Raises ConfigError.
-    """
+    """Parse a key file's line of retired keys, `replaces FINGERPRINT[:SECRET] …`. Raises ConfigError."""
     tokens = line.removeprefix(_REPLACES).split()
     replaced = []
     for token in tokens:

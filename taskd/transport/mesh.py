@@ -305,10 +305,9 @@ class Mesh:
     # -- Connecting ----------------------------------------------------------------------------------------------------
 
     def add_hint(self, node_id: int, addresses: Sequence[str], name: str = "", until: float = inf) -> None:
-        """Record a scheduler's unverified addresses from discovery, and dial it unless it dials us.
+        """Record a scheduler's unverified addresses, from mDNS or a peer, and dial it unless it dials us.
 
-        `name` identifies the announcement, and `until` is when it expires. Between two schedulers, the one with the
-        higher node ID dials.
+        `name` identifies the announcement, and `until` is when it expires.
         """
         if node_id == self.node.node_id or self._is_stopping:
             return
@@ -519,11 +518,7 @@ class Mesh:
         connection.goodbye("an earlier process of this node is connected: checking whether it is still alive")
 
     def connection_received(self, connection: Connection, messages: list[msg.Message]) -> None:
-        """Dispatch a peer's messages: relayed API calls to `on_call`, the state machine's to `on_event`.
-
-        Scheduler addresses and problem reports are handled here. Messages from a connection that is no longer the
-        peer's current one are dropped.
-        """
+        """Dispatch a peer's messages: relayed API calls to `on_call`, and messages for the core to `on_event`."""
         assert connection.peer is not None
         node_id = connection.peer.node_id
         if self._open_connections.get(node_id) is not connection:

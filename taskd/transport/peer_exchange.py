@@ -46,10 +46,7 @@ class PeerExchange:
         self._update_unreached()
 
     def on_peer_down(self, node_id: int) -> None:
-        """Stop tracking a disconnected peer and, if it was a scheduler, send the others the updated address list.
-
-        Peers that already have its address keep it, because they may still reach it.
-        """
+        """Stop tracking a disconnected peer. Other peers keep its address, because they may still reach it."""
         del self._connections[node_id]
         self._reported_by.pop(node_id, None)
         self._update_unreached()
@@ -83,7 +80,7 @@ class PeerExchange:
         return problems
 
     def _update_unreached(self) -> None:
-        """Record since when we have been unable to reach each scheduler that our peers are connected to."""
+        """Track how long each scheduler reported by a peer has had no connection to us."""
         now = monotonic()
         unreached = {}
         for schedulers in self._reported_by.values():

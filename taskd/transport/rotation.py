@@ -71,10 +71,7 @@ class KeyRotation:
         return True
 
     def _check_expiry(self) -> None:
-        """Once a rotation's grace period is over, reject the previous cluster key and close its connections.
-
-        Until then, this only sets the timer again.
-        """
+        """Retire the previous cluster key if its grace period is over, and otherwise set the timer again."""
         if self.keyring.previous_expires_in_s is not None:
             self.start()
         else:

@@ -109,8 +109,7 @@ async def without_deleted_snapshots(
 async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptDirectory]:
     """Map each `resume` task's ID to the last attempt that ran in its directory, if that is still on record.
 
-    The attempt tells the caller which worker to ask whether the directory still exists. It can belong to an earlier
-    task, because a retry that never started just passes on what it inherited.
+    The attempt can belong to an earlier task, because a retry that never started just passes on what it inherited.
     """
     fences = [directory.fence for state in states.values() for directory in state.directories]
     task_ids = list(set(map(parse_fence_task_id, fences)))

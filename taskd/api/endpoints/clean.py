@@ -107,11 +107,10 @@ class _CleanupTargets:
 
 
 async def _finished_tasks(selection: Selection, request: ApiRequest, service: Service) -> AsyncIterator[TaskRow]:
-    """Yield the finished tasks whose files `taskd clean` should delete for this selection.
+    """Yield the finished tasks whose files `taskd clean` should delete.
 
-    A sweep expands to the tasks of all its arrays (the first run and its retries). The rows of finished arrays are
-    included too, unless the selection filters by state. Raises Forbidden, or Conflict if a task selected by ID has not
-    finished.
+    A sweep expands to the tasks of all its arrays. Finished arrays are included too, unless the selection filters by
+    state. Raises Forbidden, or Conflict if a task selected by ID has not finished.
     """
     sweeps = Sweeps(service)
     arrays: dict[bytes, None] = {}

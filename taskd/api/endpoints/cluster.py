@@ -119,10 +119,7 @@ def _find_nodes(text: str, service: Service, *preferences: Callable[[NodeView], 
 
 
 def _find_node(text: str, service: Service, *preferences: Callable[[NodeView], bool]) -> NodeView:
-    """Return the one node whose ID or name is `text`. Raises NotFound, Ambiguous.
-
-    `preferences` break ties between nodes of the same name, as in `_find_nodes`. By default, a connected node wins.
-    """
+    """Return the one node with this ID or name, as in `_find_nodes`. Raises NotFound, Ambiguous."""
     found = _find_nodes(text, service, *preferences)
     if len(found) > 1:
         raise Ambiguous(

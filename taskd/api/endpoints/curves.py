@@ -116,8 +116,8 @@ class _CurveReader:
     async def _contributing_attempts(self, row: TaskRow, *, resumes: bool) -> list[tuple[bytes, Attempt]]:
         """Return the attempts whose output makes up a task's curves, oldest first, each with its task ID.
 
-        A task that `resumes` continues earlier work, so all started attempts count, including those of the tasks that
-        it retries. Otherwise only the last one does.
+        If the task `resumes`, these include the attempts of the tasks that it retries. Otherwise only the last one
+        counts.
         """
         if not resumes:
             return _started_attempts(row)[-1:]
@@ -157,8 +157,8 @@ class _CurveReader:
     async def _query_worker(self, worker: int, query: SeriesQuery) -> StreamSeries | None:
         """Fetch the metric series that a worker parses from a task's stored output.
 
-        Returns None if the worker is unreachable, cannot read the output, or sends more points than requested. A worker
-        that does not respond is not queried again during this request.
+        Returns None if it cannot or sends too many points. A worker that does not respond is not queried again during
+        this request.
         """
         if worker not in self._unreachable:
             with suppress(Unavailable, NotFound, TimeoutError, ValueError):
@@ -185,11 +185,7 @@ def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamRead
 
 
 async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
-    """Yield a task, then the earlier tasks that it retries and resumed from, latest first.
-
-    Their output together forms one training curve. The chain stops at a task that started from scratch, and never
-    includes another owner's task.
-    """
+    """Yield a task, then the same owner's earlier tasks whose state it inherited, latest first."""
     chain_ids = [row.id]
     if is_array_task(row.id):
         with suppress(NotFound):  # An array task can exist without its array.

@@ -73,10 +73,7 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _build_base_task(request: ApiRequest, service: Service) -> NewTask:
-    """Build the task for a `taskd exec` request, validated like an ordinary submission.
-
-    The default command is a shell. The caller ties the task to the original task's worker and directory.
-    """
+    """Build the task for a `taskd exec` request, validated like a submission. The default command is a shell."""
     exec_request = bodies.decode(_exec_request, request.body)
     fields = {"argv": DEFAULT_SHELL_ARGV, "on_lost": "fail"} | {
         name: value for name, value in asdict(exec_request).items() if value
@@ -104,10 +101,9 @@ async def _kept_directory_fence(location: AttemptDirectory, service: Service) ->
 
 
 def _needs_stored_inputs(original: TaskSpec, fence: str) -> bool:
-    """Whether `taskd exec` on a finished task must restore that task's data, packages or input files.
+    """Whether an exec task needs the worker to restore the original task's data, packages or input files.
 
-    That is impossible on a worker whose disk is full. `fence` identifies the attempt whose kept directory, which still
-    has the input files, is reused. It is empty if a new directory is used.
+    `fence` identifies the kept directory, which still has the input files. It is empty if a new directory is used.
     """
     files = original.files
     if files is None:
@@ -117,10 +113,9 @@ def _needs_stored_inputs(original: TaskSpec, fence: str) -> bool:
 
 
 def _exec_spec(location: AttemptDirectory, base: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
-    """Build the spec of a `taskd exec` task, which runs a new command in a finished attempt's directory.
+    """Build an exec task's spec: `base`'s command with the original's variables, resources, packages and data.
 
-    `base` supplies the command. The variables, resources, packages and data come from the original task
-    (`location.spec`), and the task is pinned to `node`, the worker that has the directory.
+    The task is pinned to `node`, the worker that ran the original attempt.
     """
     original = location.spec
     files = base.files

@@ -146,8 +146,7 @@ async def _running_attempts(
 ) -> list[tuple[bool, AttemptKey]]:
     """Return (may requeue, attempt key) for each requested Slurm job attempt that is still active.
 
-    The request names attempt numbers, so that a repeated signal or requeue cannot hit a later attempt. `may requeue` is
-    False for a job submitted with --no-requeue. Raises Forbidden, InvalidRequest.
+    Raises Forbidden, InvalidRequest.
     """
     attempt_numbers = {_parse_full_id(text): number for text, number in requested.attempts.items()}
 

@@ -197,10 +197,9 @@ async def _snapshot_tail(selection: _OutputSelection, attempt: Attempt, service:
 
 
 def recorded_tail(attempt: Attempt, stream: StreamName) -> tuple[bytes | None, int]:
-    """Return the end of stdout or stderr as stored in a finished attempt's report, and its stream offset.
+    """Return the tail of stdout or stderr from a finished attempt's report, and its offset in the stream.
 
-    An offset of 0 means that this is the whole output. Returns (None, 0) if there is no usable report, for example
-    after a worker restart.
+    Returns (None, 0) if there is no usable report, for example after a worker restart.
     """
     if attempt.outcome is None or not attempt.report:
         return None, 0
@@ -253,7 +252,6 @@ class _Cursor:
     """
 
     def __init__(self, selection: _OutputSelection) -> None:
-        """Start at the requested offset in a task's output, before any attempt has been chosen."""
         self.offset = selection.offset
         self._selection = selection
         self._key: AttemptKey | None = None

@@ -107,10 +107,7 @@ async def array_task_pages(
 async def _preferred_runs(
     sweep: Sweep, indexes: Collection[int], preferred: Collection[int], service: Service
 ) -> dict[int, bytes]:
-    """Map each retried index of a sweep to the ID of its latest task in a `preferred` state, if any.
-
-    This lets a caller get, for example, an earlier successful result while a retry is still running.
-    """
+    """Map each retried index of a sweep to the ID of its latest task in a `preferred` state, if any."""
     runs: list[bytes] = []  # oldest first
     for index in indexes:
         was_retried = sweep.array_with(index) is not sweep.first

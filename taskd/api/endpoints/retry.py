@@ -107,10 +107,9 @@ async def _find_retryable(
 async def _submit_retries(
     rows: list[TaskRow], request: ApiRequest, service: Service, retry_request: RetryRequest, cursor: bytes | None = None
 ) -> ApiResponse:
-    """Create and submit a retry of each of these tasks, and return the API response that lists them.
+    """Submit retries of these tasks, and return the response that lists them.
 
-    `cursor` is passed on to the client if more tasks match. Raises Conflict if the tasks were selected by ID and
-    nothing is left to run.
+    `cursor` is passed on to the client. Raises Conflict if the tasks were selected by ID and nothing is left to run.
     """
     is_by_id = bool(retry_request.ids)
     map_sliced = service.time_slicer.map
@@ -149,8 +148,7 @@ async def _collect_retries(
 ) -> tuple[str, list[SkippedDependent]]:
     """Add to `builder` retries of these tasks, their failed prerequisites, and their cancelled dependents.
 
-    `is_by_id` means that the user listed the tasks explicitly instead of selecting them with a filter. Returns the
-    reason why a selected task was skipped (or ""), and the dependents that are not retried.
+    Returns the reason why a selected task was skipped (or ""), and the dependents that are not retried.
     """
     rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
     skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], is_by_id=is_by_id)

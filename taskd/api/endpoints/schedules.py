@@ -247,10 +247,9 @@ def _with_origin_and_access(
 ) -> Schedule:
     """Return the schedule with its trust level (`origin`) and authorizing credentials (`access`) updated.
 
-    A schedule is paused when its credentials are revoked, and its origin is the least trusted kind of node that has
-    changed it. The caller's credentials replace the old ones if the caller adds the schedule, changes its tasks, or
-    resumes it after a revocation. Any other change keeps the old ones, except that the owner's token replaces a local
-    login. `before` is the stored schedule, or None for a new one.
+    The caller's credentials replace the old ones if the caller adds the schedule (`before` is None), changes its tasks,
+    or resumes it after a revocation. Any other change keeps the old ones, except that the owner's token replaces a
+    local login.
     """
     origin = _least_trusted(request.origin, before.origin) if before is not None else request.origin
     schedule = replace(schedule, origin=origin)
@@ -271,10 +270,10 @@ def _with_origin_and_access(
 
 
 def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
-    """Whether an edit leaves a schedule's tasks unchanged, given their JSON before and after.
+    """Whether two JSON documents describe the same tasks.
 
     Parsed values are compared, because a client that pauses a schedule sends its tasks back with different whitespace
-    and escapes. Unparsable JSON counts as unchanged, which grants the editor nothing.
+    and escapes.
     """
     try:
         return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
@@ -384,11 +383,10 @@ async def _pause(row: MetadataRow, reason: str, service: Service) -> None:
 
 
 async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin: Role) -> Accepted:
-    """Submit the tasks for one run of the schedule stored in `row`, along with their failure notifications.
+    """Submit the tasks and failure notifications for one run of the schedule in `row`. Raises TaskdError.
 
-    Task IDs are derived from the schedule and the run's time, so submitting a run twice creates no duplicates. `origin`
-    is that of the request that starts the run; the tasks get the less trusted of it and the schedule's. Raises
-    TaskdError.
+    Task IDs derive from the schedule and the run's time, so this is idempotent. `origin` is that of the request that
+    starts the run.
     """
     schedule = _stored_schedule(row)
     request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))

@@ -65,10 +65,9 @@ async def deregister(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _acting_owner(request: ApiRequest) -> str:
-    """Return the user on whose behalf a service is registered or deregistered, or "" for an administrator.
+    """Return the restricted user that a request acts for, or "" for an administrator. Raises Forbidden.
 
-    Other users need an allowlist and can act only for themselves; administrators may specify one with `owner`. Raises
-    Forbidden.
+    An administrator can act for a user with the `owner` parameter.
     """
     caller = request.caller
     if caller.is_remote or caller.is_task:

@@ -315,10 +315,9 @@ async def show(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 def _with_retention(detail: TaskDetail, rows: list[TaskRow], service: Service) -> TaskDetail:
-    """Return `detail` with the fields that tell the user how long the task is kept before it is purged.
+    """Add the task's retention: it is kept at least until `safe_until`, and much longer if it is `retained`.
 
-    It is kept at least until `safe_until` (None if it is unfinished or there is no age limit), and much longer if it is
-    `retained`, that is, marked for long-term history. `rows` are the task's own row, or the arrays of its sweep.
+    `rows` are the task's own row, or the arrays of its sweep.
     """
     age_max_s = service.cluster.finished_age_max_s()
     finish_times = [row.finished_s for row in rows]
@@ -471,9 +470,9 @@ async def _with_unmaterialized(selection: Selection, request: ApiRequest, servic
 
 
 async def _cancel_rows(rows: list[TaskRow], request: ApiRequest, service: Service, *, is_by_id: bool) -> list[bytes]:
-    """Cancel these tasks, or the whole sweep for an array row. Return the IDs of those that had not finished.
+    """Cancel tasks and whole sweeps. Return the IDs of those that had not finished.
 
-    `is_by_id` says that the user selected them by ID rather than with a filter.
+    See `CancelRequested` for `is_by_id`.
     """
     sweeps = Sweeps(service)
     reported_ids: dict[bytes, bytes] = {}  # ID to cancel -> ID to report

@@ -46,11 +46,7 @@ async def usage(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _report_chunks(query: UsageQuery, now_utc: float, service: Service) -> AsyncIterator[bytes]:
-    """Stream the resource usage report as JSON, summing it page by page.
-
-    An empty chunk is yielded as soon as the store responds. It starts the HTTP response, so that a relaying node does
-    not time out during a long report.
-    """
+    """Yield an empty chunk to start the response once the store responds, then the usage report as JSON."""
     totals = _UsageTotals(service)
     page = await service.tasks.usage(query, b"")
     yield b""
@@ -70,10 +66,7 @@ class _UsageTotals:
         self._first_finished_utc: float | None = None
 
     def add(self, page: UsagePage) -> None:
-        """Add one page of resource usage to the report's rows and total. Groups beyond ROWS_MAX go under OTHERS.
-
-        An integer group key is a node ID, which is reported by name.
-        """
+        """Add one page of usage to the report. Groups beyond ROWS_MAX are summed under OTHERS."""
         for key, sums in page.groups.items():
             name = key if isinstance(key, str) else self._service.cluster.node_name(key)
             if name not in self._groups and len(self._groups) >= ROWS_MAX:

@@ -59,10 +59,7 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def _await_result(task_id: bytes, wait_s: float, service: Service, caller: Caller) -> AsyncIterator[bytes]:
-    """Stream a task's result as JSON once it finishes, or its current state if it has not after `wait_s`.
-
-    An empty chunk comes first, which starts the HTTP response before the wait.
-    """
+    """Yield an empty chunk to start the response, then the task's result, or its state after `wait_s`."""
     with closing(await watch_all([task_id], service)) as watch:
         yield b""
         async for changes in _finished_batches(watch, wait_s):
@@ -240,11 +237,7 @@ class _ProgressLines:
         return replace(progress, archive=self._service.tasks.uploading_archive(task_id, self._caller))
 
     async def delayed_updates(self) -> list[bytes]:
-        """Return a JSON progress line for each awaited task whose delay started, changed or cleared.
-
-        A task is delayed while file transfers or setup hold it up. The lines tell a waiting client why nothing seems to
-        happen.
-        """
+        """Return a progress line for each awaited task whose file or setup delay started, changed or cleared."""
         ids = await _delayed_tasks(self._awaited_ids, self.watched, self._service)
         current = {task_id: self._service.tasks.reported_progress(task_id) for task_id in ids}
         changes = []
@@ -265,10 +258,9 @@ def _tasks_with_progress(ids: list[bytes]) -> list[bytes]:
 
 
 async def _delayed_tasks(ids: list[bytes], watched: list[bytes], service: Service) -> list[bytes]:
-    """Return the awaited tasks that have a slow setup or cannot store their files, to report their progress.
+    """Return up to PROGRESS_TASKS_MAX awaited tasks that have a slow setup or cannot store their files.
 
-    A task counts as awaited if it is in `ids`, or belongs to the sweep of an array in `watched`. At most
-    PROGRESS_TASKS_MAX are returned.
+    A task is awaited if it is in `ids`, or in the sweep of an array in `watched`.
     """
     if not (found := service.tasks.delayed_tasks()):
         return []
@@ -284,11 +276,7 @@ async def _delayed_tasks(ids: list[bytes], watched: list[bytes], service: Servic
 
 
 async def _already_finished(watch: Watch, ids: list[bytes], service: Service) -> list[Change]:
-    """Return the results of the tasks that finished before the wait began, without blocking.
-
-    Raises NotFound if any of `ids` is unknown. That is checked only if the watch's finished and unfinished (`open`)
-    tasks do not account for all of them.
-    """
+    """Return the results of the tasks that already finished. Raises NotFound if any of `ids` is unknown."""
     finished = await watch.next(0)
     if watch.open + len(finished) < len(ids):
         known = {change.id for change in finished}
@@ -304,10 +292,9 @@ async def _already_finished(watch: Watch, ids: list[bytes], service: Service) ->
 async def _finished_batches(
     watch: Watch, wait_s: float | None, first: list[Change] | None = None, pause_s: float = WAIT_S_MAX
 ) -> AsyncIterator[list[Change]]:
-    """Yield the watched tasks in batches as they finish, starting with `first`, those that already have.
+    """Yield `first`, then batches of tasks as they finish, with an empty batch after each idle `pause_s`.
 
-    An empty batch follows each idle `pause_s`. Stops when all tasks have finished, `wait_s` expires (None: no limit),
-    or the daemon stops.
+    Stops when all tasks have finished, `wait_s` expires (None: no limit), or the daemon stops.
     """
     if first is not None:
         yield first

@@ -81,11 +81,7 @@ class RetryBuilder:
         already_created: list[tuple[bytes, TaskSpec]],
         options: RetryRequest,
     ) -> None:
-        """Start collecting the new tasks for one retry request.
-
-        `already_created` holds the retries that an earlier delivery of the same request created before a failover. They
-        keep their IDs.
-        """
+        """`already_created` holds the retries that the same request created before it was resent after a failover."""
         self.new: dict[bytes, TaskSpec] = {}
         self.selected: set[bytes] = set()  # retries of the selected tasks, including those in `already_created`
         self.ongoing: set[bytes] = set()  # see RetriedTasks
@@ -139,9 +135,8 @@ class RetryBuilder:
     async def _add_selected_task(self, row: TaskRow, spec: TaskSpec) -> str:
         """Add a retry of a task that is not part of a sweep. Return why that is not possible now, or "".
 
-        If the task was retried before and its latest retry has finished, that one is retried instead: it has the latest
-        state, and dependents wait for it. If it is unfinished, nothing is added, and a request to change its options is
-        refused.
+        If its latest retry has finished, that run is retried instead: it has the latest state, and dependents wait for
+        it. If that retry is unfinished, nothing is added.
         """
         latest = await self._latest_run(row) if row.retried_as else row
         if latest.id in self.already_created:
@@ -162,10 +157,7 @@ class RetryBuilder:
         return ""
 
     async def select_array_tasks(self, row: TaskRow, indexes_by_sweep: IndexesBySweep) -> None:
-        """Mark an array task, or the whole sweep if `row` is an array, for retry in `indexes_by_sweep`.
-
-        That maps each sweep ID to the selected indexes. None selects all of its tasks.
-        """
+        """Add an array task's index to `indexes_by_sweep`. For an array, select its whole sweep (None)."""
         sweep = await self.sweeps.of_row(row)
         if is_array(row.id):
             indexes_by_sweep[sweep.id] = None
@@ -177,11 +169,9 @@ class RetryBuilder:
         return rows[0] if rows else row
 
     def add_task(self, row: TaskRow, *, is_selected: bool) -> None:
-        """Add a retry of a task that is not part of a sweep.
+        """Add a retry of a task that is not part of a sweep. Raises TooLarge.
 
-        `is_selected` is false for a prerequisite or dependent that is retried along with the user's selection. If such
-        a task was cancelled because of a dependency, it keeps its original options. Raises TooLarge if there are too
-        many of them.
+        `is_selected` is false for a prerequisite or dependent that is retried along with the user's selection.
         """
         if not is_selected:
             self._added_bytes += len(row.spec)
@@ -203,11 +193,10 @@ class RetryBuilder:
     async def add_array(
         self, sweep: Sweep, selected_indexes: set[int] | None, *, is_by_id: bool = False, is_selected: bool = False
     ) -> str:
-        """Add new arrays to a sweep that rerun its unsuccessful tasks among `selected_indexes` (None: all).
+        """Add arrays that retry a sweep's unsuccessful tasks among `selected_indexes` (None: all).
 
         Indexes that this request already retries are skipped. With `is_by_id`, explicitly selected tasks are rerun even
-        if they succeeded. `is_selected` means that the user selected the sweep, rather than it being added as a
-        prerequisite or dependent. Returns "", or the reason if nothing can be retried.
+        if they succeeded. `is_selected` is as in `add_task`. Returns "", or the reason if nothing can be retried.
         """
         if any(run.id in self.already_created for run in sweep.arrays):
             return ""
@@ -262,11 +251,10 @@ class RetryBuilder:
         return arrays
 
     def _with_requested_changes(self, old: bytes, spec: TaskSpec, keeps_options: bool) -> TaskSpec:
-        """Build the spec for a retry of task `old`: apply the requested files and options, and remove its delay.
+        """Return task `old`'s spec with the requested files and options applied, and its delay removed.
 
-        With `keeps_options`, only the files are replaced. That is for a dependent that was not selected itself, but was
-        cancelled by its dependency. Also records in `replaceable` whether the caller could replace the files. Raises
-        Forbidden, InvalidRequest.
+        With `keeps_options`, only the files are replaced. Also records in `replaceable` whether the caller could
+        replace the files. Raises Forbidden, InvalidRequest.
         """
         changes_constraints = self._options.constraints and not keeps_options
         if self._is_less_trusted_than(spec.origin) and (old in self.replacements or changes_constraints):
@@ -360,10 +348,9 @@ class RetryBuilder:
                 )
 
     async def _array_task_states(self, sweep: Sweep, indexes: list[int]) -> dict[int, ResumeState]:
-        """Return the checkpoint state that the retries of these array tasks inherit, by index.
+        """Return the saved state that the retries of these array tasks resume from, by index, where there is any.
 
-        Indexes without usable state are omitted. A task that has no row yet has never run, so it passes on the state
-        that its array inherited for that index from an earlier run.
+        An unmaterialized task has never run, so it passes on what its array inherited for it.
         """
         runs = await self._service.time_slicer.map(sweep.array_with, indexes)
         ids = [array_task_id(run.id, index) for run, index in zip(runs, indexes, strict=True)]
@@ -394,11 +381,11 @@ class RetryBuilder:
     async def _usable_states(
         self, recorded: dict[bytes, ResumeState], origins: Mapping[bytes, str]
     ) -> dict[bytes, ResumeState]:
-        """Return the saved states that retries of `resume` tasks can still continue from.
+        """Return the states that retries can resume from, given later `taskd exec` changes and deleted snapshots.
 
-        The `recorded` states are adjusted for later `taskd exec` changes and deleted snapshots. Those with nothing left
-        are dropped and counted in `without_state`. `recorded` and `origins` (the role of the submitting node) are keyed
-        by the original task's ID. Raises Forbidden if a state is only in a directory that this request may not access.
+        `recorded` and `origins` (the role of the submitting node) are keyed by the original task's ID. States with
+        nothing left are dropped and counted in `without_state`. Raises Forbidden if a state is only in a directory that
+        this request may not access.
         """
         repaired = {task_id: after_repairs(state, self._repairs) for task_id, state in recorded.items()}
         usable = await without_deleted_snapshots(repaired, origins, self._service)
@@ -458,10 +445,7 @@ class RetryBuilder:
             self.without_upstream += 1
 
     async def _had_passed_dependencies(self, retry: TaskSpec) -> bool:
-        """Whether the original task of `retry` got past its dependencies: it had an attempt, or its array started.
-
-        If so, the retry need not depend on upstream tasks that have since been purged.
-        """
+        """Whether the task that `retry` repeats had stopped waiting for its dependencies."""
         old_id = retry.retry_of if retry.array is None else retry.array.sweep
         rows = await self._service.tasks.rows([old_id])
         if not rows:

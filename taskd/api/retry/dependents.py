@@ -79,10 +79,9 @@ async def _roots(retries: Iterable[TaskSpec], sweeps: Sweeps) -> list[_Node]:
 
 
 async def _index_by_key(nodes: list[_Node], sweeps: Sweeps, service: Service) -> dict[bytes, _Node]:
-    """Map every ID that a dependent could reference to its node in the retry's dependency graph.
+    """Index the nodes by the `_upstream_key` of every ID that a dependent could reference.
 
-    A node is a task or sweep. A dependent may name any earlier run of the task, or any array or array task of the
-    sweep, so all of those are included. Keys are in the form that `_upstream_key` returns.
+    That includes a task's earlier runs, and all arrays and array tasks of a sweep.
     """
     index: dict[bytes, _Node] = {}
     runs: list[bytes] = []
@@ -125,10 +124,9 @@ class _Edges:
         self._edges = defaultdict[bytes, list[tuple[bytes, bytes]]](list)  # by `_upstream_key`: upstream and dependent
 
     async def direct_dependents(self, upstreams: dict[bytes, _Node]) -> AsyncIterator[tuple[bytes, _Node]]:
-        """Yield (dependent ID, prerequisite node) for each task that directly depends on one being retried.
+        """Yield (dependent ID, prerequisite node) for each direct dependent of `upstreams`.
 
-        `upstreams` maps the IDs that a dependent could reference to their nodes in the dependency graph. A dependent
-        array is reported by its sweep's ID.
+        `upstreams` comes from `_index_by_key`. A dependent array is reported by its sweep's ID.
         """
         if prefixes := {key[:TIME_PREFIX_BYTES] for key in upstreams} - self._scanned:
             await self._scan(prefixes)
@@ -140,10 +138,9 @@ class _Edges:
                         yield (await self._sweeps.of_array(dependent)).id if is_array(dependent) else dependent, node
 
     async def _scan(self, prefixes: set[bytes]) -> None:
-        """Scan the store for tasks that depend on any task with one of these ID prefixes, and cache the edges.
+        """Read and cache the dependency edges whose upstream task's ID starts with one of these time prefixes.
 
-        IDs start with a timestamp, so a prefix covers the tasks from about one minute, and a long chain needs few
-        scans.
+        A prefix covers about one minute, so a long chain needs few scans.
         """
         self._scanned |= prefixes
         async for row in scan_rows(Query(after_prefixes=covering_prefixes(prefixes)), self._service.tasks):

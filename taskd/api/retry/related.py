@@ -96,10 +96,7 @@ class RelatedTasks:
         return self._not_retried
 
     async def _add_dependent_sweep(self, sweep_id: bytes) -> None:
-        """Also retry a dependent sweep, as far as it was cancelled by a failure that is now being retried.
-
-        If the sweep is not retried, the reason is recorded for the response.
-        """
+        """Retry the tasks of a sweep that a retried failure cancelled, or record why the sweep is skipped."""
         sweep = await self._sweeps.of_array(sweep_id)
         rows = [array.row for array in sweep.current]
         if await self._wait_until_settled(rows) != rows:
@@ -129,10 +126,7 @@ class RelatedTasks:
         return await self._service.tasks.rows([row.id for row in rows])
 
     async def _is_unsettled(self, row: TaskRow) -> bool:
-        """Whether it is too early to decide if this dependent task must be retried along with its prerequisite.
-
-        That is so if a failed dependency is about to cancel it, or if that cancellation is not replicated yet.
-        """
+        """Whether a dependent's cancellation is imminent or unreplicated, so its retry cannot be decided yet."""
         if row.state != WAITING:
             return was_cancelled_by_dependency(row) and self._service.tasks.is_provisional(row.commit_id)
         for condition in decode_spec(row.spec).after:
@@ -159,12 +153,7 @@ class RelatedTasks:
         return None if owners else _CANCELLED_OTHERWISE
 
     async def _owner_of_retried_failure(self, condition: Condition) -> str:
-        """Return the owner of a dependency if it did not succeed and this request retries it, else "".
-
-        `condition` is one `after` entry of a cancelled task. The caller uses the owner to avoid retrying one user's
-        cancelled task along with another user's failure. A condition that allows failure cannot have caused the
-        cancellation.
-        """
+        """Return the owner of the failed task that violated this condition if this request retries it, else ""."""
         row = None if condition.allows_failure else await self._builder.row(condition.id)
         if row is None:
             return ""
@@ -182,10 +171,7 @@ class RelatedTasks:
         return row.owner if is_retried else ""
 
     async def _is_unsatisfiable(self, condition: Condition) -> bool:
-        """Whether an `after` condition would still fail after this request's retries.
-
-        Retrying a dependent with such a condition is pointless, because it would be cancelled again.
-        """
+        """Whether a new task with this condition would be cancelled, despite this request's retries."""
         if await self._builder.row(condition.id) is None:
             return not condition.is_satisfied(None)
         if await self._failed_run(condition.id) is not None:
@@ -198,8 +184,7 @@ class RelatedTasks:
     async def _failed_run(self, task_id: bytes) -> TaskRow | None:
         """Return a prerequisite's latest run if it finished unsuccessfully and this request does not retry it yet.
 
-        The latest run is the task itself or its newest retry. For a sweep, return its latest array if any of its tasks
-        is such a failure. Otherwise return None.
+        For a sweep, return its latest array if that is true of any of its tasks.
         """
         if is_array(task_id):
             if not await self._service.tasks.states([task_id]):
@@ -231,10 +216,9 @@ class RelatedTasks:
                 )
 
     async def _record_skipped(self, row: TaskRow, reason: SkipReason, text: str, task_id: bytes = b"") -> None:
-        """Report in the retry response that a dependent task was not retried, and why.
+        """List a dependent in the response as not retried, unless it is waiting and the retry does not affect it.
 
-        A dependent that is still waiting is left out, unless one of its prerequisites has been replaced by a retry that
-        it does not wait for. For a sweep, `task_id` is the ID to report instead of the row's.
+        `task_id` overrides the reported ID, for a sweep.
         """
         if row.state == WAITING:
             # It also waits for the retries of a sweep, so it is only stale if another prerequisite was replaced.

@@ -45,10 +45,9 @@ class UnixAuthenticator:
         return True
 
     async def admit(self, peer: socket.socket) -> Caller:
-        """Identify the user at the other end of a Unix socket, and return a Caller with their groups' permissions.
+        """Authenticate a Unix socket's peer, and return a Caller with the permissions of its user and groups.
 
-        Root and the daemon's user are administrators. The pool users that tasks run as are handled separately. Raises
-        Forbidden, UserDirectoryUnresponsive, OSError.
+        Raises Forbidden, UserDirectoryUnresponsive, OSError.
         """
         _, uid, gid = peer_credentials(peer)
         user = await self._users.user_name(uid)
@@ -68,10 +67,9 @@ class UnixAuthenticator:
         raise Forbidden(f"the user {user} may not use this socket{advice}")
 
     def may_connect(self, user: str) -> bool:
-        """Whether this user could still connect to the API socket, according to the system's user database.
+        """Whether a new login by this user would be admitted, to detect revoked access without a connection.
 
-        This checks for revoked access when there is no connection to authenticate. Blocks if the user database hangs.
-        Raises OSError.
+        Blocks if the user directory hangs. Raises OSError.
         """
         try:
             account = pwd.getpwnam(user)

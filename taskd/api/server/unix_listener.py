@@ -259,10 +259,7 @@ def _drain_and_close(connection: socket.socket) -> None:
 
 
 def _report_sender(connection: socket.socket) -> None:
-    """Log, once per user, that a client was disconnected for sending file descriptors over the API socket.
-
-    They are rejected because closing one could block the event loop for as long as the client likes.
-    """
+    """Log, once per user, that a client was disconnected for sending file descriptors."""
     pid, uid, _ = peer_credentials(connection)
     if uid not in _reported_uids:
         _reported_uids.add(uid)
@@ -272,10 +269,9 @@ def _report_sender(connection: socket.socket) -> None:
 
 
 def _close_in_child(connection: socket.socket) -> None:
-    """Close a connection with attached file descriptors in a child process, so the event loop cannot block.
+    """Let a child process do the last close of a connection, which its attached file descriptors can block.
 
-    Closing the socket also closes those descriptors, which a malicious client can make block indefinitely. The child
-    inherits the socket, and exits at EOF on its stdin, after this process has closed its own descriptor.
+    The child inherits the socket, and exits at EOF on its stdin, after this process has closed its own descriptor.
     """
     try:
         child = subprocess.Popen(

@@ -33,11 +33,7 @@ def open_socket(path: Path, mode: int, gid: int | None) -> tuple[socket.socket, 
 
 
 def _set_access(path: Path, mode: int, gid: int | None) -> int:
-    """Set a socket file's group and mode, and return the mode that was applied.
-
-    If `gid` is None or the group cannot be set, the group permissions are removed, so that the wrong group gets no
-    access.
-    """
+    """Set the file's group and mode, and return the mode. If the group cannot be set, it gets no access."""
     try:
         if gid is None:
             raise PermissionError

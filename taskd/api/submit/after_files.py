@@ -44,10 +44,7 @@ def check_sources(owner: str, upstreams: Mapping[bytes, TaskSpec]) -> None:
 
 
 def _is_array_task_directory(directory: str, arrays: list[ArraySpec]) -> bool:
-    """Whether a task of these upstream arrays gets this name under `inputs/`, so that it would collide.
-
-    An array task's directory is named after its index.
-    """
+    """Whether a task of these upstream arrays uses this directory under `inputs/`, named after its index."""
     is_number = directory.isdecimal() and directory == str(int(directory))  # "07" is not the directory of task 7.
     if not is_number:
         return False

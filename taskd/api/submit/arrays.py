@@ -148,10 +148,9 @@ def _with_parameters(spec: TaskSpec, requested: ArrayRequest) -> TaskSpec:
 
 
 def _shell_variables(spec: TaskSpec, requested: ArrayRequest) -> dict[str, str]:
-    """Return the environment variables that pass a sweep's parameters to its shell command.
+    """Map each sweep parameter's shell variable to its placeholder, such as `{lr}`.
 
-    Each value is a placeholder such as `{lr}`, which is filled in for each array task. Raises InvalidRequest if a
-    variable name is taken.
+    Raises InvalidRequest if a variable name is taken.
     """
     variables = {shell_variable_name(name): f"{{{name}}}" for name in requested.names}
     if len(variables) < len(requested.names):
@@ -172,8 +171,7 @@ def _shell_variables(spec: TaskSpec, requested: ArrayRequest) -> dict[str, str]:
 def shell_code(argv: Sequence[str]) -> Iterator[str]:
     """Yield the arguments that a shell anywhere in `argv` runs as code, such as CODE in `env bash -c CODE`.
 
-    That is the first operand after the shell's -c option. Substituting a sweep's values there could inject commands, so
-    callers treat these arguments specially.
+    Substituting a sweep's values there could inject commands.
     """
     is_in_options = False
     has_option_c = False
@@ -191,9 +189,9 @@ def shell_code(argv: Sequence[str]) -> Iterator[str]:
 
 
 def check_many_params(task: Submission, check: ParamsCheck | None) -> int:
-    """Validate a `many` task, which calls one handler once per item of its params, and return the call count.
+    """Validate the params of a `many` task, one item per handler call, and return the number of calls.
 
-    `check` validates one call's params against the handler's schema, if that is known. Raises InvalidRequest.
+    Raises InvalidRequest.
     """
     if task.array is not None:
         raise InvalidRequest("specify either `many` or `array`", field="many")
@@ -329,10 +327,7 @@ def _count_placeholders(spec: TaskSpec, submission: Submission) -> int:
 
 
 def _iter_item_blocks(requested: ArrayRequest) -> Iterator[tuple[bytes, list[msgspec.Raw]]]:
-    """Yield a submitted array's items in blocks, as (compressed block, its JSON items).
-
-    A client sends either compressed blocks (`packed`) or a plain list (`items`), which is split and compressed here.
-    """
+    """Yield an array's items as (compressed block, its JSON items), whether sent as `packed` or `items`."""
     for position, block in enumerate(requested.packed):
         yield block, parse_field(arrays.unpack_items, block, f"array.packed[{position}]")
     if requested.packed:

@@ -151,11 +151,7 @@ def build_files_spec(task: Submission) -> FilesSpec:
 
 
 def _check_data_links(task: Submission) -> None:
-    """Validate a task's `data`, which maps symlink paths in its directory to the archives of data sets.
-
-    Raises InvalidRequest if a data set lists an archive (part) twice, or if its path is not strictly inside the task's
-    directory or is inside another data set.
-    """
+    """Raise InvalidRequest unless each data set has distinct archives and its own path in the task's directory."""
     for link, parts in task.data.items():
         if not isinstance(parts, str) and len(set(parts)) < len(parts):
             raise InvalidRequest(f"the data path {link!r} lists the same archive twice", field="data")
@@ -241,10 +237,7 @@ def _check_inner_path(path: str, field: str) -> None:
 
 
 def file_constraints(files: FilesSpec) -> tuple[str, ...]:
-    """Return the worker constraints implied by a task's files and project environment.
-
-    The worker must support file transfer and, for a project, have a suitable Python, CPU architecture and glibc.
-    """
+    """Return the worker constraints implied by a task's files and project environment."""
     project = files.project
     constraints = [FILES_LABEL]
     if project is not None and project.pythons and not project.may_download_python:

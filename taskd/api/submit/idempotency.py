@@ -61,10 +61,9 @@ async def ids_for_idempotency_key(
 
 
 async def count_existing(tasks: list[NewTask], service: Service) -> int:
-    """Count the submitted tasks that already exist, and verify that each is a true resubmission.
+    """Count the submitted tasks that already exist. Tasks that have since been deleted count as new.
 
-    Tasks that have since been deleted count as new. Raises Conflict if an existing task with the same ID has a
-    different owner or content.
+    Raises Conflict if an existing task has a different owner or content.
     """
     count = 0
     for start in range(0, len(tasks), ROWS_PER_BATCH):

@@ -48,10 +48,7 @@ def parse_limits(texts: tuple[str, ...], owner: str) -> dict[str, int]:
 
 
 def _qualify_owner_limit(name: str, owner: str, field: str) -> str:
-    """Return the cluster-wide name of a per-user concurrency limit: alice's "scan" is "own/alice/scan".
-
-    Raises InvalidRequest.
-    """
+    """Return the full name of a per-user concurrency limit, such as "own/alice/scan". Raises InvalidRequest."""
     if not name or "/" in name:  # A slash would let the name overlap with another owner's limits.
         raise InvalidRequest(
             f"a per-user limit must look like {OWNER_LIMIT_PREFIX}scan:2, with only one slash", field=field

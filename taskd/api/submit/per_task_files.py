@@ -24,10 +24,7 @@ def check_per_task_files(task: Submission) -> None:
 
 
 def with_archives(array: ArraySpec, archives: PerTaskArchives) -> ArraySpec:
-    """Return the array spec with the archives that hold its tasks' individual input files (`send_each`).
-
-    Raises TooLarge if there are too many archives or paths.
-    """
+    """Return the array with these archives of per-task input files. Raises TooLarge."""
     if len(archives) > PER_TASK_ARCHIVES_MAX or len(encode(archives)) > BYTES_MAX:
         problem = (
             f"the files of a sweep's tasks can have {PER_TASK_ARCHIVES_MAX} archives, and {BYTES_MAX} bytes of paths"
@@ -42,10 +39,9 @@ def with_archives(array: ArraySpec, archives: PerTaskArchives) -> ArraySpec:
 
 
 def with_newer_archives(array: ArraySpec, newer: PerTaskArchives) -> ArraySpec:
-    """Return the array with the per-task input files that a retry re-uploaded in place of the old versions.
+    """For a retry, return the array with the paths in `newer` moved to their new archives.
 
-    `newer` maps each new archive's name to its paths and their offsets. All other paths keep their archives. Raises
-    InvalidRequest, TooLarge.
+    Other paths keep their archives. Raises InvalidRequest, TooLarge.
     """
     replaced = {path for offsets in newer.values() for path in offsets}
     if unknown := replaced.difference(*array.archives.values()):

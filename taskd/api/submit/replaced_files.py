@@ -42,9 +42,9 @@ def replacements_by_task_id(replacements: Sequence[FileReplacement]) -> dict[byt
 
 
 def with_replaced_files(spec: TaskSpec, replacement: FileReplacement, user: str) -> TaskSpec:
-    """Return `spec` with new input archives, for a retry that should use the user's current files.
+    """For a retry, return `spec` with its input archives replaced and its implied constraints updated.
 
-    The placement constraints that the files imply are updated too. Raises InvalidRequest, Forbidden.
+    Raises InvalidRequest, Forbidden.
     """
     if spec.owner != user:  # The files are code that would run with the owner's permissions.
         raise Forbidden(f"the task belongs to {spec.owner}, and only its owner can replace its files")

@@ -343,10 +343,7 @@ def _validated_spec(task: Submission, owner: str, origin: Role, now_utc: float, 
 
 
 def _notification(task: Submission) -> Notification:
-    """Validate a submission's `notify` and `notify_on`, and return where and when to send the message.
-
-    Raises InvalidRequest.
-    """
+    """Validate `notify` and `notify_on`, and return the notification settings. Raises InvalidRequest."""
     if not task.notify:
         raise InvalidRequest("this field requires an address in `notify`", field="notify_on")
     try:

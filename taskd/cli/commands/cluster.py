@@ -122,7 +122,7 @@ def _print_summary(view: ClusterView) -> None:
 
 
 def _print_schedulers(view: ClusterView) -> None:
-    """Print a table of the schedulers with their replication state and lag. An empty NOTE column is omitted."""
+    """Print a table of the schedulers with their replication state and lag."""
     now_utc = time.time()
     rows = [
         [

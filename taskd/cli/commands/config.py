@@ -74,7 +74,7 @@ def _load_settings(file: str | None) -> dict[str, Any]:
 
 
 def _setting_text(key: str, value: object) -> str:
-    """Format a setting's value on one line for `taskd config show`."""
+    """Format a setting's value on one line."""
     if key == "api.socket_mode":
         return f"{value:04o}"
     if isinstance(value, bool):

@@ -176,10 +176,7 @@ class _SmokeTestRun:
         self._record_verdict(result.id, *self._check.evaluate(result, worker))
 
     def _resolve_blocked_tasks(self) -> None:
-        """Query why each pending test task is still waiting, and record a verdict if it cannot start now.
-
-        This keeps `taskd doctor` from waiting for a worker that is not going to run its test task.
-        """
+        """Record a verdict for each worker whose test task cannot start now, instead of waiting for it."""
         nodes = {node.node_id: node for node in self._session.read(endpoints.nodes(), Nodes).nodes}
         for task_id, worker in list(self._pending.items()):
             node = nodes.get(worker.node_id, worker)

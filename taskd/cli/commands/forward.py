@@ -95,10 +95,7 @@ def forward(
 
 
 def _print_status(rows: Sequence[Mapping[str, Any]], *, as_json: bool) -> None:
-    """Print how many tasks in the application's PostgreSQL database await forwarding or were rejected.
-
-    `rows` has one row for the waiting tasks, and one per rejection reason.
-    """
+    """Print how many tasks in the database await forwarding, and how many were rejected for each reason."""
     if as_json:
         print_json_lines(map(dict, rows))
         return

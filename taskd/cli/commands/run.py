@@ -219,10 +219,7 @@ class ForegroundRun:
         return result
 
     def _report_failure(self, result: Json) -> None:
-        """Print why the task did not succeed, unless its command simply exited with an error code.
-
-        A failed task may also get a hint about the likely cause.
-        """
+        """Print why the task did not succeed, unless its command simply exited with an error code."""
         if result["state"] == "failed":
             self._submission.explain_failure(result["reason"])
         # A command that exited with an error has printed its own message, as in a shell.
@@ -272,7 +269,7 @@ class ForegroundRun:
 
 
 def _cancelling_signals() -> list[signal.Signals]:
-    """Return the signals that make `taskd run` cancel its task."""
+    """Return the signals that cancel a foreground task."""
     if sys.platform == "win32":
         return [signal.SIGINT, signal.SIGBREAK]
     signals = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]

@@ -279,8 +279,7 @@ def with_command(
 def _check_one_source(submission: SubmissionOptions, verb: str, alternatives: str) -> None:
     """Raise UsageError unless exactly one option, or a command, specifies what to run.
 
-    `verb` is the subcommand's name and `alternatives` lists its options that replace a command. Both are for the error
-    message.
+    `verb` (the subcommand's name) and `alternatives` are for the error message.
     """
     values = {
         "a command": submission.command,
@@ -395,7 +394,7 @@ def _show_plan(session: Session, prepared: PreparedSubmission, *, as_json: bool)
 def _print_ids(ids: list[str], quiet: bool, run: str) -> None:
     """Print the new task IDs and a hint for the next command. In a terminal, several tasks are only counted.
 
-    `run` is the value of the `run` label that the tasks share, by which the suggested commands select them, or "".
+    `run` is the tasks' shared `run` label, or "".
     """
     if len(ids) > 1 and not quiet and sys.stdout.isatty():
         click.echo(f"submitted {plural(len(ids), 'task')}")

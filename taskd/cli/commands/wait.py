@@ -81,10 +81,10 @@ def _find_ids(session: Session, filters: dict[str, Any], deadline: Deadline) -> 
 
 
 def _resolve_sweep_id(session: Session, filters: dict[str, Any], deadline: Deadline) -> str:
-    """Return the ID of the sweep that `--in` refers to, or the option's value unchanged if none is found.
+    """Return the ID of the sweep that `--in` refers to, or the option's value if none is found.
 
-    The ID is taken from one of the sweep's tasks. An ordinary lookup would not do: for `--in`, `last` or a name means
-    the latest sweep, even if a single task is newer.
+    An ordinary lookup would not do: for `--in`, `last` or a name means the latest sweep, even if a single task is
+    newer.
     """
     array_task = next(session.tasks(filters, 1, deadline), None)
     return array_task.sweep if array_task is not None and array_task.sweep else str(filters["array"])

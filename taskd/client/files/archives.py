@@ -83,9 +83,9 @@ class Archives:
         return name
 
     def rehash(self, name: str) -> str:
-        """Return the new name (digest) of an archive whose files may have changed since they were hashed.
+        """Hash an archive again after its upload detected a change, and return its current name (digest).
 
-        Called when an upload detects a change. A stale entry in the name cache is invalidated.
+        A stale entry in the name cache is invalidated.
         """
         archive = self.known[name]
         new_name = self.add(archive.description, archive.pack)

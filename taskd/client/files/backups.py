@@ -93,10 +93,7 @@ class FetchBackups:
                 os.removedirs(path.parent)  # Stops at `backup_root`, which contains a .gitignore.
 
     def will_be_trimmed(self) -> bool:
-        """Whether the backups exceed their size limit, so that the next fetch will delete some made by this one.
-
-        These are backups of the local files that the fetch replaced or removed, so the user is warned.
-        """
+        """Whether the next fetch will delete some of this fetch's backups to stay within the size limit."""
         for fetch_directory in map(Path, self.directories):
             with suppress(OSError):  # A concurrent fetch is trimming them.
                 sizes: dict[Path, int] = {}

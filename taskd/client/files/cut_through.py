@@ -23,8 +23,7 @@ REQUEST_S_MAX = 1.0  # By then the next progress report is due, which repeats th
 def prefetch_results(api: Transport, progress: Json) -> None:
     """Make the local node start caching a task's result archive while the worker is still uploading it.
 
-    `progress` is the task's progress report. Best effort, and does not wait for the download. An HTTPS client has no
-    local node, so it prefetches nothing.
+    Best effort, and does not wait for the download. A no-op over HTTPS, where there is no local node.
     """
     if not progress.get("archive") or api.is_remote:
         return
@@ -34,11 +33,7 @@ def prefetch_results(api: Transport, progress: Json) -> None:
 
 
 def prefetch_in_background(api: Transport, task_id: str) -> None:
-    """Start a thread that makes the local node download a task's results while the worker is still uploading.
-
-    This speeds up the later fetch, and is for callers that do not read progress reports themselves. It is best effort,
-    and a no-op over HTTPS, where there is no local node.
-    """
+    """Call `prefetch_results` from a thread until the task finishes, for callers that do not read progress."""
 
     def watch() -> None:
         # Use a separate transport, so that `api.on_retry` does not report each outage twice.

@@ -115,10 +115,9 @@ class IncomingArchive:
         return os.path.join(base, *rest.split("/"))
 
     def make_directories(self, name: str, conflict_dir: str) -> None:
-        """Create the local directories leading up to the member `name`, with the permissions in the archive.
+        """Create the archive's directories leading up to the member `name`, under `conflict_dir` if given.
 
-        Existing directories keep theirs. If `conflict_dir` is set, the member is being diverted there because of a name
-        conflict.
+        Existing directories keep their permissions.
         """
         for ancestor in itertools.accumulate(name.split("/"), posixpath.join):
             if ancestor in self.directory_modes:
@@ -201,8 +200,7 @@ class DestinationWriter:
     def stale_files(self) -> Iterator[str]:
         """Yield the older local files that are now mixed in with fetched results, so the user can be warned.
 
-        These lie in directories where the fetch overwrote files, but were not returned by these tasks or by others of
-        the same sweep.
+        They are in directories where the fetch overwrote files, but did not come from these tasks or their sweep.
         """
         for archive, directory in self._overlaid.values():
             submitted_ns, _ = self._submission_times_ns(archive.result)
@@ -219,10 +217,9 @@ class DestinationWriter:
                         yield path
 
     def _submission_times_ns(self, result: Result) -> tuple[int, int]:
-        """Return when a task was first submitted and when it was last submitted or retried, from its local record.
+        """Return when a task was first submitted, and when it was last submitted or retried.
 
-        The first time also identifies the task in the records of fetched files. Without a record, both default to the
-        destination's `submitted_ns`.
+        The first time also identifies the task in the records of fetched files.
         """
         record = self._load_record(result.array or result.id)
         if record is None:
@@ -523,8 +520,7 @@ def _find_blocker(member: Header, archive: IncomingArchive, directories: Collect
 def _generalize_pattern(pattern: str, result: Result) -> str:
     """Replace sweep placeholders such as `{lr}` and `{.stem}` in a --fetch pattern by the wildcard `{}`.
 
-    The result limits which local paths a task's files may be written to. The real values are not filled in: they come
-    from the daemon, which must not choose which files are overwritten.
+    The real values are not filled in: they come from the daemon, which must not choose which files are overwritten.
     """
     names = valid_names(result.parameters)
     whole_directories = {f"{{{name}.dir}}" for name in ("", *names)}  # These may also stand for ".".

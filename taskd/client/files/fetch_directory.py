@@ -88,10 +88,7 @@ def valid_names(names: Iterable[str]) -> list[str]:
 
 
 def _validate_value(value: str) -> str:
-    """Return a task's value for a placeholder in the --to path, after checking that it is safe to use there.
-
-    The value comes from the daemon. Raises InvalidRequest if it could escape the directory.
-    """
+    """Return a --to placeholder's value from the daemon. Raises InvalidRequest if it could escape --to."""
     components = [component for component in value.split("/") if component != "."]
     has_hidden_or_parent = any(component.startswith(".") for component in components)
     has_special_character = re.search(r"[\\:\0]", value) is not None

@@ -77,10 +77,6 @@ class FetchedFiles:
     def __init__(
         self, files: Downloads, destination: Destination, *, is_single: bool = False, task_id: str = ""
     ) -> None:
-        """Prepare to download result files to `destination`, and to collect the warnings to report afterward.
-
-        `is_single` means that only one task is fetched, so its files cannot conflict with those of another.
-        """
         self.destination = destination
         self.no_files_reasons = Counter[str]()  # number of tasks without files, by reason
         self.warnings = Counter[str]()  # number of tasks with each warning
@@ -114,9 +110,9 @@ class FetchedFiles:
             raise
 
     def abort(self) -> None:
-        """Abandon a failed or interrupted fetch, and discard the archives that have not been written yet.
+        """Abandon the fetch and drop the deferred archives.
 
-        Logs the local files that were already moved to the backup, because no later fetch would report them.
+        Logs the files backed up so far, which no later fetch would report.
         """
         for message in self._describe_backups():
             logging.getLogger("taskd").warning("%s", message)
@@ -125,10 +121,9 @@ class FetchedFiles:
             self._spool.close()  # Raises OSError if the disk is full.
 
     def close(self) -> None:
-        """Finish the fetch: unpack the deferred archives, sync all written files, and trim old backups.
+        """Finish the fetch: write the deferred archives, sync all written files, and trim old backups.
 
-        Archives are deferred while a later task might still return the same file name. Called when the `with` block
-        exits without an error.
+        Called when the `with` block exits without an error.
         """
         if self._spool is not None:
             with self._spool:
@@ -324,10 +319,9 @@ class FetchedFiles:
             self.no_files_reasons[f"no file that matches {shlex.join(patterns)}{advice}"] += 1
 
     def register_for_conflicts(self, result: Result) -> None:
-        """Record the file names of a task that is not being fetched, to detect name collisions with those that are.
+        """Record the file names of a task that is not being fetched, so that they still count as conflicts.
 
-        Tasks that return the same name get separate directories. The archive is read only if it is inline in the
-        result, or if another archive is being held back for this comparison.
+        Its archive is read only if it is inline in the result, or if a deferred archive is waiting for a comparison.
         """
         if result.index is not None:
             self._array_task_states[result.id] = result.state
@@ -371,10 +365,9 @@ class FetchedFiles:
         return len(self._compared_task_ids) > 1
 
     def _are_conflicts_known(self) -> bool:
-        """Whether enough of a sweep has been seen to tell if its tasks return files under the same names.
+        """Whether all array tasks have finished, and enough succeeded to tell whether their file names conflict.
 
-        All array tasks must have finished, and two must have succeeded, unless none failed or there is only one. If
-        nearly all failed, only their retries will show whether the names differ.
+        If nearly all of them failed, only their retries will show whether the names differ.
         """
         states = set(self._array_task_states.values())
         is_enough = self._has_two_successful_tasks or states == {"succeeded"} or len(self._array_task_states) == 1
@@ -417,11 +410,10 @@ class FetchedFiles:
         self._spool.write(bytes(2 * BLOCK_BYTES))  # Without an end marker, the archive would run into the next one.
 
     def _write_spooled(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
-        """Extract those of `archives` that were held back in case a later task returns the same file names.
+        """Write those of `archives` that were deferred and no longer need to wait for later tasks' file names.
 
-        An archive that must still wait is skipped, unless `is_last` says that no more tasks follow. If unfinished or
-        failed array tasks could then still cause conflicts, each array task's files are diverted to its task-ID
-        directory.
+        With `is_last`, no more tasks follow, so nothing waits. If conflicts are still possible then, array tasks' files
+        are diverted to their conflict directories.
         """
         is_undecided = is_last and not (self.destination.force or self._are_conflicts_known())
         for archive in archives:
@@ -478,10 +470,7 @@ class FetchedFiles:
             self.no_files_reasons[reason if patterns else "been submitted without --fetch"] += 1
 
     def _describe_diverted(self, reasons: Collection[ConflictReason]) -> Iterator[str]:
-        """Yield messages about files that went to a conflict directory (task-ID) instead of their destination.
-
-        Only conflicts with one of these `reasons` are covered. A message suggests --force where that helps.
-        """
+        """Yield messages about files diverted to a conflict directory for one of these `reasons`."""
         groups = defaultdict[tuple[ConflictReason, str], list[str]](list)
         for path, file in self._writer.written.items():
             if file.conflict_reason is not None and file.conflict_reason in reasons:
@@ -516,11 +505,7 @@ def unwind_on_signals() -> None:
 
 
 def _has_unique_paths(result: Result, destination: Destination) -> bool:
-    """Whether this task's fetched files cannot collide with those of the sweep's other tasks.
-
-    That holds if every destination path has a placeholder for the task's index (`{#}`), its item (`{}`) or all of its
-    parameters.
-    """
+    """Whether the placeholders in the destination give this task different paths from every other task."""
 
     def is_unique(path: str) -> bool:
         has_all_values = bool(result.parameters) and all(f"{{{name}}}" in path for name in result.parameters)
@@ -532,8 +517,7 @@ def _has_unique_paths(result: Result, destination: Destination) -> bool:
 def _is_named_after_task(archive: IncomingArchive) -> bool:
     """Whether every result file's name contains the array task's parameters or index, like a.mp4 for in/a.avi.
 
-    Such names are unlikely to collide with those of the sweep's other tasks, so the files can be written without
-    waiting for a second result.
+    Such names rarely collide, so the files need not wait for a second result.
     """
     values = archive.result.parameters.values() or [str(archive.result.index)]
     # Each value must appear as a whole word, without a letter or a digit next to it.

@@ -36,11 +36,6 @@ class FileSet:
     """
 
     def __init__(self, excluded_names: Collection[str] = (), *, is_filtered: bool = True, root: str = "") -> None:
-        """Start an empty selection of local files to send with a task.
-
-        `excluded_names` are skipped because they are sent another way. With `is_filtered`, so are ignored files, as in
-        `.gitignore`. A source inside `root` keeps its path relative to it.
-        """
         self.members: dict[str, Member] = {}  # by name in the task's directory
         self.sources: list[list[Member]] = []  # the same members, grouped by source
         self.has_directory = False  # whether one of the sources is a directory
@@ -119,10 +114,7 @@ class FileSet:
                 self._add_contents(member, source_prefix, inner_rules, skipped)
 
     def _advice_for_link(self, link: Member) -> str:
-        """Return advice for the error about a symlink that points outside the directory being sent.
-
-        .taskdignore is suggested only if ignore rules apply to this file set.
-        """
+        """Return advice for the error about a symlink that points outside the directory being sent."""
         if not self._is_filtered:
             return "pass --data a directory that also contains the target, or replace the link with a copy"
         # Specifying the link helps only if it then arrives at the same path. A path inside the root does. Any other
@@ -132,10 +124,9 @@ class FileSet:
         return "replace it with a copy, or exclude it in .taskdignore"
 
     def _add_member(self, member: Member) -> None:
-        """Add a file, directory or symlink to the set to upload, under the latest source. Duplicates are ignored.
+        """Add a member to the current source, unless it is already in the set.
 
-        Raises InvalidRequest if two different files would get the same name in the task's directory, or there are too
-        many.
+        Raises InvalidRequest if two different files would get the same name, or there are too many.
         """
         if not member.name:
             return  # The task's directory itself needs no member.
@@ -159,10 +150,9 @@ def _make_member(name: str, path: str, status: os.stat_result) -> Member:
 
 
 def collect(sources: Collection[Source], excluded_names: Collection[str] = (), root: str = "") -> FileSet:
-    """Gather the files to upload from the paths that the user specified, applying the ignore rules.
+    """Gather the files to upload from these sources, applying the ignore rules. See FileSet for the options.
 
-    A source inside another one is sent even if the outer one excludes it. `excluded_names` are skipped because they are
-    sent another way. Sources under `root` keep their relative paths.
+    A source inside another one is sent even if the outer one excludes it.
     """
     file_set = FileSet(excluded_names, root=root)
     for source in sources:

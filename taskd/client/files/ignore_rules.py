@@ -93,10 +93,7 @@ class IgnoreRules(NamedTuple):
         return rules._with_ignore_files(directory)
 
     def is_excluded(self, name: str, *, is_directory: bool) -> bool:
-        """Whether an entry of this directory is left out of uploads. `.taskdignore` takes precedence over git.
-
-        `listed` holds the files that git reported as not ignored; with `lists_all`, any other file is ignored.
-        """
+        """Whether an entry of this directory is left out of uploads. `.taskdignore` takes precedence over git."""
         is_listed = self._listing_key(name) in self.listed
         if self.is_ignored and not is_listed:
             return True  # As in git, `!` cannot re-include a file in an ignored directory.
@@ -132,10 +129,10 @@ class IgnoreRules(NamedTuple):
         )
 
     def _with_git_listing(self, directory: str, *, lists_all: bool) -> IgnoreRules:
-        """Return these rules with `listed` set to git's file tree, so that git decides which files are sent.
+        """Return these rules with `listed` set to the file tree that `git ls-files` reports for the directory.
 
-        With `lists_all`, untracked files that are not ignored are listed as well as tracked ones. If git lists nothing,
-        fall back to the patterns, because git may be missing or may have rejected the repository.
+        `lists_all` adds untracked files that are not ignored. If git lists nothing, fall back to the patterns, because
+        git may be missing or may have rejected the repository.
         """
         listed: dict[str, Any] = {}
         options = ["--cached", "--others", "--exclude-standard"] if lists_all else []
@@ -156,10 +153,7 @@ class _Patterns(NamedTuple):
     levels: tuple[tuple[str, GitIgnoreSpec], ...] = ()
 
     def with_files(self, paths: list[str]) -> _Patterns:
-        """Return these gitignore-style patterns plus those read from the ignore files at `paths`.
-
-        Missing files are skipped. Raises OSError.
-        """
+        """Return these patterns plus those in the ignore files at `paths`, skipping missing ones. Raises OSError."""
         lines: list[str] = []
         for path in filter(os.path.isfile, paths):
             with open(path, encoding="utf-8-sig", errors="surrogateescape") as file:

@@ -43,11 +43,7 @@ class Packer:
         self._pending: dict[tuple[str, ...], SubmissionRecord] = {}  # by `archives_key` and command arguments
 
     def input_fields(self, data: bytes | BinaryIO | None, *, is_array: bool) -> dict[str, str]:
-        """Return the submission field that carries a task's standard input, or {} if there is none.
-
-        Small input is sent inline as `input`. Larger input is added to the files to upload, and referenced by
-        `input_file`. Arrays have a different size threshold.
-        """
+        """Return the API field for standard input: inline `input` if small, `input_file` if large, none if empty."""
         if not data:
             return {}
         bytes_max = ARRAY_INPUT_BYTES_MAX if is_array else INPUT_BYTES_MAX
@@ -98,10 +94,7 @@ class Packer:
     def add_pending(
         self, task: TaskDraft, inputs: TaskInputs, command_args: Sequence[str], directory: str, to: str
     ) -> None:
-        """Remember a new task's local paths, to be recorded under its ID once `on_accepted` receives that.
-
-        Only the latest PENDING_MAX records are kept.
-        """
+        """Hold the record of a new task's local paths until `on_accepted` receives the task's ID."""
         if task.fetch or references_files(inputs.fields):
             self.has_files = True
         record = SubmissionRecord.create(directory, to).with_inputs(task, command_args, inputs)
@@ -112,10 +105,9 @@ class Packer:
             del self._pending[next(iter(self._pending))]
 
     def on_accepted(self, body: bytes, response: bytes) -> None:
-        """Save the local paths and `fetch` patterns of newly accepted tasks, for later fetches and retries.
+        """Save the pending records of newly accepted tasks in the user's cache, for later fetches and retries.
 
-        They go into the user's cache, by task ID. `body` is the request JSON, and `response` is the daemon's response
-        with the task IDs.
+        `body` is the request JSON, and `response` is the daemon's response with the task IDs.
         """
         submitted = json.loads(body)
         ids = json.loads(response)["ids"]

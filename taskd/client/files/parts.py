@@ -37,10 +37,10 @@ def estimate_weight(members: Collection[Member]) -> int:
 
 
 def split_into_parts(sent: Sequence[Members], data: Sequence[Members]) -> tuple[list[Members], list[list[Members]]]:
-    """Split a task's files into at most ARCHIVES_MAX archives, so that a change re-uploads only one part.
+    """Split a task's files into at most ARCHIVES_MAX archives, so that a change does not re-upload them all.
 
-    `sent` and `data` have one list of files per `--send` and `--data` path. Returns one list of parts for all of
-    `sent`, and one list for each path of `data`. The small paths of `sent` share its first part.
+    `sent` and `data` have one list of members per source. Returns one list of parts for all of `sent`, and one list for
+    each source of `data`. The small sources of `sent` share its first part.
     """
     by_weight = sorted(sent, key=estimate_weight, reverse=True)
     large = [

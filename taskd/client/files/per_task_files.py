@@ -62,10 +62,7 @@ def find_paths(send: Sequence[str], array: ArrayField) -> PerTaskPaths:
 
 
 def expand_for_first_task(args: Sequence[str], array: ArrayField) -> list[str]:
-    """Fill placeholders such as `{lr}` in `args` with the values of the sweep's first task.
-
-    This gives a concrete example that can be checked before submitting. Raises InvalidRequest.
-    """
+    """Fill placeholders such as `{lr}` in `args` with the first array task's values. Raises InvalidRequest."""
     fill = _make_filler(array.get("names", ()))
     first = next(indexed_items(array), None)
     if first is None:
@@ -177,10 +174,10 @@ class PerTaskFiles:
                 del file_set.members[member.name]
 
     def add_archives(self, archives: Archives) -> dict[str, dict[str, int]]:
-        """Pack the input files that differ per array task, and return the `per_task_archives` API field.
+        """Add the per-task files to `archives`, and return the `per_task_archives` API field.
 
-        Each path becomes a tar archive, and small ones are concatenated into one file in `archives`. The field maps
-        each file's name to the offsets of its archives, by path, so that a task unpacks only its own.
+        Small archives are concatenated into one stored file. The field maps each stored file's name to the offsets of
+        its archives, by path.
         """
         members_by_path = {path: list(file_set.members.values()) for path, file_set in self._sets.items()}
         sizes = {path: total_size(members) + HEADERS_BYTES for path, members in members_by_path.items()}

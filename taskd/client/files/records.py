@@ -95,9 +95,8 @@ def save(records: Mapping[str, SubmissionRecord]) -> None:
 
 
 def load(tasks: Mapping[str, str | None]) -> dict[str, SubmissionRecord]:
-    """Load the local records of where these tasks were submitted and with which file paths, by task ID.
+    """Load the submission records of those tasks that this user submitted or retried on this machine.
 
-    `taskd retry` and `taskd fetch` need them. Only tasks that this user submitted or retried on this machine have one.
     `tasks` maps each ID to the ID of its original (`sweep` or `retry_of`), or to None. A retry without a record, such
     as one made in the dashboard, uses the original's.
     """
@@ -126,7 +125,7 @@ def _decode(record: dict[str, Any]) -> SubmissionRecord:
 def add_fetched(submitted_ns: int, files: Mapping[str, os.stat_result]) -> None:
     """Record the files that a fetch just wrote, so that later fetches and retries do not take them for edits.
 
-    `submitted_ns` identifies the submission that produced them. `files` is keyed by local path.
+    `submitted_ns` identifies the submission that produced them.
     """
     now_ns = time.time_ns()
     records = {

@@ -25,11 +25,7 @@ class RetriedFiles:
         self._seen_ids: set[str] = set()
 
     def fetch_result(self, result: Result) -> None:
-        """Fetch a finished retry's result files into the destination of its original submission, at most once.
-
-        Results that belong to none of the retries are ignored, and so is an array's own result: its tasks have the
-        files.
-        """
+        """Fetch a finished task's files at most once, if it is one of the retries or an array task of one."""
         writer = self.writers.get(result.array or result.id)
         if writer is None or result.id in self._seen_ids or is_array(result.id):
             return
@@ -38,10 +34,10 @@ class RetriedFiles:
             writer.fetch_result(result)
 
     def finish(self) -> list[FetchedFiles]:
-        """Once the wait for retried tasks is over, fetch their remaining files, then close and return the writers.
+        """Fetch the files that `fetch_result` has not seen yet, then close and return the writers.
 
-        There is one writer per destination directory. Array tasks that were not retried are only checked for conflicts,
-        so that a retry does not overwrite their files.
+        Array tasks that were not retried are only checked for conflicts, so that a retry does not overwrite their
+        files.
         """
         results = {it.id: (it, writer) for task_id, writer in self.writers.items() for it in self._get_results(task_id)}
         for result, _ in results.values():

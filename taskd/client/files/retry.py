@@ -114,10 +114,9 @@ class Retry:
         return lines
 
     def changes_text(self) -> str:
-        """Return a notice for the user on whether the retry's input files have changed since they were first sent.
+        """Return a notice on whether the retry's input files have changed since they were sent. May be empty.
 
-        It also names the directory that they come from, unless that is the current one. Empty if there is nothing to
-        report.
+        It includes their directory, unless that is the current one.
         """
         parts = []
         if others := sorted(self._directories and self._directories - {os.getcwd()}):
@@ -171,8 +170,8 @@ class Retry:
     def _retry_page(self, selection: dict[str, Any], *, same_files: bool) -> Any:
         """Retry one page of the selected tasks, and return the daemon's response.
 
-        Unless `same_files`, their input files are sent again with their current contents. The paths come from this
-        machine's record of each submission, which the new task inherits.
+        Unless `same_files`, input files are resent with their current contents. Each new task inherits the submission
+        record of the task that it retries.
         """
         now_ns = time.time_ns()
         plan = {} if same_files else json.loads(self._files.api.request(endpoints.retry_plan(selection)))["with_files"]

@@ -522,11 +522,7 @@ class TaskFiles:
 
 
 def _load_records(details: Iterable[TaskDetail]) -> dict[str, SubmissionRecord]:
-    """Load the local records of where these tasks were submitted, which determine where their files go.
-
-    The result is keyed by task ID, or by the array's ID for an array task. A retry without a record uses its
-    original's.
-    """
+    """Load these tasks' submission records by ID. An array task's record is under its array's ID."""
     originals = {}
     for detail in details:
         submitted_id = detail.array or detail.id
@@ -546,10 +542,7 @@ def _make_destination(detail: TaskDetail, record: SubmissionRecord | None) -> De
 
 
 def _replace_archive_name(document: Any, old_name: str, new_name: str) -> Any:
-    """Return a request's JSON document with an archive's name (its hash) replaced in all keys and values.
-
-    Needed when input files changed between hashing and upload, which gives their archive a new name.
-    """
+    """Return a request's JSON document with an archive's name replaced, after its files were rehashed."""
     if isinstance(document, dict):
         return {
             _replace_archive_name(key, old_name, new_name): _replace_archive_name(value, old_name, new_name)

@@ -87,10 +87,7 @@ class TaskInputs(NamedTuple):
 
     @property
     def ignored(self) -> list[str]:
-        """The paths that were not sent because of ignore rules, relative to the command's working directory.
-
-        This includes the project's .git directory, unless it was sent.
-        """
+        """The paths that were not sent because of ignore rules, relative to the command's working directory."""
         names = list(self.sent.ignored_names)
         is_repository = bool(self.root) and os.path.isdir(os.path.join(self.root, ".git"))
         if is_repository and ".git" not in self.sent.members:

@@ -120,10 +120,9 @@ class WorkerFileFetcher:
                     )
 
     def _fall_back_to_store(self, result: Result, reason: str) -> None:
-        """Fetch a task's files from the file store, because its directory on the worker cannot be read.
+        """Fetch a task's result files and snapshot from the file store, because its directory cannot be read.
 
-        The store has only the result files and, for a resumable task, a snapshot. If requested files may still be
-        missing, `reason` (why the directory is unreadable) is reported to the user.
+        If requested files may still be missing, `reason` is reported to the user.
         """
         has_result_files = result.files is not None and self._attempt is None
         has_no_leftovers = result.leftover is not None and not result.leftover.count

@@ -26,9 +26,9 @@ class BlobCache:
         self._unused: deque[str] = deque()
 
     def get(self, data: bytes | memoryview) -> tuple[Blob, bool]:
-        """Return the content-addressed blob for these bytes, creating it if needed, and whether it is new.
+        """Return the content-addressed blob for these bytes, and whether it is new.
 
-        Equal data shares one blob, so that it is uploaded once. Later changes to `data` do not affect the blob.
+        Later changes to `data` do not affect the blob.
         """
         name = hashlib.sha256(data).hexdigest()
         with self._lock:

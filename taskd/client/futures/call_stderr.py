@@ -26,10 +26,7 @@ def print_stderr(result: Result, client: Client) -> None:
 
 
 def _print_recorded(result: Result, client: Client) -> None:
-    """Print the stderr that the daemon recorded for a task's earlier attempts, or for all if it has no result.
-
-    A result already contains the stderr of the attempt that produced it.
-    """
+    """Print the stderr that the daemon recorded for the attempts that the task's result does not cover."""
     try:
         attempts = client.handle(result.id).info().attempts
     except TaskdError as error:

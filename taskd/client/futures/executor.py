@@ -96,10 +96,9 @@ class Executor(futures.Executor):
         access: str | os.PathLike[str] | None = None,
         **options: Unpack[Options],
     ) -> None:
-        """Connect to the cluster, upload the files that all calls share, and prepare to run calls on workers.
+        """Connect to the cluster and upload the files that all calls share.
 
-        The first four parameters are those of ProcessPoolExecutor. Unless `python` or `software` is given, calls run
-        only on workers with this Python version. The class documents all parameters.
+        Unless `python` or `software` is given, calls run only on workers with this Python version.
         """
         _check_pool_arguments(max_workers, mp_context, initializer, initargs)
         task_options = _task_options(options, python)

@@ -103,10 +103,7 @@ class MainProgram:
                     break
 
     def snapshot_with(self, names: Set[str]) -> VariableSnapshot:
-        """Return a pickled snapshot of the `__main__` globals that includes `names`, to send along with calls.
-
-        The current snapshot is reused if it has them all. Raises pickle.PicklingError.
-        """
+        """Return a snapshot of the `__main__` globals that includes `names`. Raises pickle.PicklingError."""
         with self._lock:
             if not names <= self._current_snapshot.names:
                 self._current_snapshot = self._take_snapshot(
@@ -115,10 +112,9 @@ class MainProgram:
             return self._current_snapshot
 
     def _take_snapshot(self, names: Set[str]) -> VariableSnapshot:
-        """Pickle these globals of `__main__` and all that they use, for the processes on the workers to load.
+        """Pickle these globals and all that they use, except the initializer's. Raises pickle.PicklingError.
 
-        The initializer's variables are omitted, because they are sent once and never replaced. One pickler writes all
-        variables, so objects that they share stay shared. Raises pickle.PicklingError.
+        One pickler writes all variables, so objects that they share stay shared.
         """
         current_globals = main_globals()
         output = PickleOutput(self._blobs)
@@ -165,10 +161,9 @@ class _VariablePickler(CallPickler):
         return self._references.get(id(value))
 
     def pickles_value_of(self, name: str) -> bool:
-        """Whether a global's value is pickled with each function that uses it: yes, unless the initializer uses it.
+        """Whether a global's value is pickled with a function that uses it: yes, unless it is the initializer's.
 
-        The initializer's variables are sent only once, because replacing them would undo its work. Other values must
-        accompany the function, which may run before all globals have been unpickled, as `__init_subclass__` does.
+        The function may run before the snapshot has finished loading, as `__init_subclass__` does.
         """
         return name not in self._initializer_variables
 
@@ -226,10 +221,10 @@ def _fingerprint(value: object) -> Variable:
 
 
 def _mutable_parts(value: Any) -> object:
-    """Return what to hash to detect in-place changes to a global of the main program, or None if nothing can.
+    """Return what to hash to detect in-place changes to a global, or None if nothing in it can change.
 
     That is the value itself, except for functions and classes of the main program, of which pickle would write only the
-    name. For those it is their closure, defaults and attributes. Methods are compared by identity.
+    name. Methods are compared by identity.
     """
     if not name_in_main(value):
         return value
@@ -270,11 +265,7 @@ def _imported_objects() -> dict[int, tuple[str, str, object]]:
 
 
 def _has_simple_state(value: object, user_modules: Mapping[str, ModuleType]) -> bool:
-    """Whether an object's whole state is in its items or `__dict__`, so that it can be restored in place.
-
-    A worker can then refill its own instance of a module global with the client's contents, which keeps all references
-    to it valid.
-    """
+    """Whether an object's whole state is in its items or `__dict__`, so that a worker can restore it in place."""
     value_type = type(value)
     if value_type in (dict, list, set, object, SimpleNamespace):
         return True

@@ -115,10 +115,9 @@ class ManagerThread:
                 self._wake()
 
     def close(self, wait: bool, *, is_interrupted: bool = False) -> None:
-        """Shut down the executor: once all tasks have finished, stop its processes and close the client.
+        """Once all tasks have finished, stop the executor's processes and close the client.
 
-        With `wait`, block until then. `is_interrupted`, or Ctrl-C during the wait, cancels the remaining tasks. Does
-        nothing in a forked child.
+        `is_interrupted`, or Ctrl-C during the wait, cancels the remaining tasks.
         """
         if self.is_forked:
             return
@@ -255,11 +254,7 @@ class ManagerThread:
         return [batch for batch in batches if batch.submissions == 1]
 
     def _cancel_tasks(self, batches: list[CallBatch]) -> None:
-        """Finish these batches of Executor calls locally, and cancel their tasks in the cluster, best effort.
-
-        Batches that are no longer in flight are ignored. A submission that the daemon has not accepted yet is
-        withdrawn.
-        """
+        """Finish these batches locally if they are still in flight, and cancel their tasks, best effort."""
         cancelled = [batch for batch in batches if self._in_flight.pop(batch.task_id, None) is not None]
         for batch in cancelled:
             self._finish(batch, None)
@@ -277,10 +272,9 @@ class ManagerThread:
                 self._client.transport.request(endpoints.cancel({"ids": group.ids, "states": ["queued"]}))
 
     def _read(self, reader: socket.socket, writer: socket.socket) -> None:
-        """Read the task results that have arrived on the open streams, and resolve their batches.
+        """Read and process the task results that have arrived. Sleeps until there is something to read or to do.
 
-        Sleeps until there is a result or a request to handle. `reader` and `writer` are the socket pair through which
-        `_wake` interrupts the sleep.
+        `reader` and `writer` are the socket pair through which `_wake` interrupts the sleep.
         """
         with self.lock:
             has_work = (

@@ -76,8 +76,8 @@ class MapCalls:
     def values(self) -> Iterator[Any]:
         """Yield the results of `Executor.map` in input order. Closing early cancels the remaining calls.
 
-        For each result consumed, one more input item is read and submitted, so the number of buffered calls stays
-        bounded. Raises the exception of the first call that failed, and TimeoutError.
+        Each consumed batch is replaced by as many new input items. Raises the exception of the first call that failed,
+        and TimeoutError.
         """
         try:
             while (batch := self._next_batch()) is not None:
@@ -113,10 +113,7 @@ class MapCalls:
             return self._batches[0] if self._batches else None
 
     def _send(self) -> None:
-        """Submit the unsent calls of this `map` in batches, up to the limit on running batches.
-
-        The caller holds the lock.
-        """
+        """Submit the unsent calls in batches, up to the limit on running batches. The caller holds the lock."""
         while self._unsent_calls and self._running_batch_count < self._sizer.tasks_max:
             size = self._sizer.next_size(len(self._unsent_calls))
             if self._is_reading and len(self._unsent_calls) < size:

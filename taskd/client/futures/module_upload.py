@@ -173,10 +173,10 @@ def pack(names: Iterable[str]) -> bytes:
 
 
 def _zip_archive(roots: dict[str, int], paths: dict[str, str]) -> bytes:
-    """Return a reproducible zip of the user's modules to send to workers. All members get the same timestamp.
+    """Return a zip of the user's modules. ZipInfo gives all members the same time, so it is reproducible.
 
-    `paths` maps member names to local files. `roots` maps each import root directory to its inode, so that a worker can
-    tell whether it sees the same directory.
+    `paths` maps member names to local files. `roots` maps each import root to its inode, by which a worker recognizes a
+    shared directory.
     """
     content = io.BytesIO()
     with zipfile.ZipFile(content, "w") as archive:

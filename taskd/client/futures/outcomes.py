@@ -85,10 +85,7 @@ class Outcomes:
 
 
 def make_task_error(result: Result) -> Exception:
-    """Return the exception to set on every future of a batch whose task failed as a whole.
-
-    This covers failures such as a timeout or a crash, which leave no per-call results.
-    """
+    """Return the error for all calls of a task that left no per-call results, as after a timeout or a crash."""
     error = result.exception()
     assert error is not None
     if result.state == "timed_out":
@@ -125,11 +122,7 @@ class _ResultUnpickler(pickle.Unpickler):
     _known_classes: set[type] | None = None
 
     def find_class(self, module: str, name: str) -> Any:
-        """Look up a global as usual, but prevent cloudpickle from modifying classes that already exist here.
-
-        A class of the user's program comes back from the worker by value, and cloudpickle would overwrite the local
-        class's attributes with the copies.
-        """
+        """Look up a global as usual, but wrap cloudpickle's class builders so that they skip existing classes."""
         target = super().find_class(module, name)
         if module != cloudpickle.__name__:
             return target
@@ -143,10 +136,9 @@ class _ResultUnpickler(pickle.Unpickler):
 
 
 def _find_or_make_class(known: set[type], make: Callable[..., type], *arguments: Any) -> type:
-    """While unpickling a result, reuse this program's class if cloudpickle tracks it, or else create the class.
+    """Return this program's own class if cloudpickle tracks it, or else create one with cloudpickle's `make`.
 
-    This stands in for cloudpickle's `make`, which builds an empty class or enum from `arguments`. A reused class is
-    added to `known`, so that the pickle's attributes do not overwrite its own.
+    A reused class is added to `known`, so that the pickle's attributes do not overwrite its own.
     """
     tracking_id = arguments[-2]
     existing: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(tracking_id)

@@ -158,10 +158,10 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         self.names: set[str] = set()
 
     def reducer_override(self, value: Any) -> Reduced:
-        """Pickle hook: pickle a function or class of the main program by name, and anything else by value.
+        """Pickle a function or class of the main program by name. Pass anything else to `reduce_by_value`.
 
-        Each such name is added to `names`, so that its definition can be sent separately. Pickle calls this for each
-        object that is not of a basic type, and NotImplemented selects its default behavior.
+        The name is added to `names`, so that its definition can be sent separately. Pickle calls this for each object
+        that is not of a basic type.
         """
         if name := name_in_main(value):
             self.names.add(name)
@@ -173,10 +173,7 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         return False
 
     def reduce_by_value(self, value: Any) -> Reduced:
-        """Return the `__reduce__` tuple that sends an object's contents to a worker instead of its name.
-
-        This adds special cases to cloudpickle's `reducer_override`. Importable objects are still pickled by name.
-        """
+        """Reduce an object by value, adding special cases to cloudpickle. Importable objects still go by name."""
         if isinstance(value, FunctionType) and value.__globals__ is main_globals():
             return self._reduce_main_function(value)
         if isinstance(value, CachedFunction | typing.NewType):

@@ -113,20 +113,14 @@ class TaskCodec:
             self._uploaded_names.difference_update(names)
 
     def decode(self, result: Result) -> Outcomes:
-        """Unpickle the return values and exceptions of the executor calls that one task ran.
-
-        They are inline in the task's result or, if large, in a file that this downloads.
-        """
+        """Decode the return values and exceptions in a task's result, downloading them if they are large."""
         text = result.result["calls"]
         data = self._download(text) if FILE_NAME.fullmatch(text) else b64decode(text)
         calls = pickle.loads(data)  # noqa: S301  # see docs/explanation/security.md
         return Outcomes(result.id, result.result["took"], calls, result.result.get("stderr_bytes", 0))
 
     def _download(self, name: str, tries: int = DOWNLOAD_TRIES_MAX) -> bytes:
-        """Download the stored file with a task's pickled results, and then let the cluster delete it.
-
-        A failed download is repeated, up to `tries` times in total.
-        """
+        """Download a task's pickled results, with up to `tries` tries, and then let the cluster delete the file."""
         file = BytesIO()
         try:
             self._files.get(name, 0, file)

@@ -255,10 +255,9 @@ class Handler:
     def __init__(
         self, type: str, function: Callable[..., Any], *, takes_params: bool, **options: Unpack[HandlerOptions]
     ) -> None:
-        """Validate the options of the handler that runs `function` for tasks of this `type`. Raises HandlerError.
+        """Validate the handler's options. Raises HandlerError.
 
-        With `takes_params`, the function receives all params as one argument, like `TaskHandler.execute`, instead of as
-        keyword arguments.
+        With `takes_params`, the function receives all params as one argument instead of as keyword arguments.
         """
         if unknown := options.keys() - HandlerOptions.__annotations__.keys():
             known = ", ".join(HandlerOptions.__annotations__)

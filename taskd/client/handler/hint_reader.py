@@ -88,10 +88,7 @@ def _list_hint_children(hint: Any) -> list[Any]:
 
 
 def _list_field_hints(kind: type) -> list[Any]:
-    """Return the type hints of a class's fields, so that a walk over a parameter's hint covers nested types.
-
-    A dataclass's `pydantic.Field` defaults are included too. The list is empty for a class without declared fields.
-    """
+    """Return the type hints of a class's fields, and each `pydantic.Field` that a dataclass has as a default."""
     if _is_from_pydantic(kind):
         return [field.annotation for field in getattr(kind, "__pydantic_fields__", {}).values()]
     if dataclasses.is_dataclass(kind):

@@ -79,10 +79,7 @@ class Parameters:
         return (), self._keywords(value, params)
 
     def _add(self, function: Callable[..., Any], declared: inspect.Parameter) -> None:
-        """Register how to decode the JSON params for one parameter in the handler's signature.
-
-        One declared parameter may expand to several named ones, or accept all other names, as `**kwargs` does.
-        """
+        """Register how to decode one parameter of the handler. `**kwargs: Unpack[...]` expands to several."""
         for parameter in _parameters_for(function, declared):
             if parameter.takes_other_names:
                 self._extra_reader = parameter.reader
@@ -149,8 +146,7 @@ def _allow_combined_flags(schema: dict[str, Any], readers: list[HintReader]) -> 
 def _forbid_unknown_fields(schema: dict[str, Any], *, should_skip_root: bool) -> bool:
     """Modify a JSON Schema so that objects with named fields reject unknown ones. Returns whether it changed.
 
-    msgspec would silently drop such fields. `should_skip_root` exempts the top-level object, for a handler that accepts
-    extra params.
+    `should_skip_root` exempts the top-level object, for a handler that accepts extra params.
     """
     has_changed = False
     for name, definition in schema.get("$defs", {}).items():

@@ -107,10 +107,9 @@ def parse_exit_code(fields: Json) -> int:
 
 
 def _receive_first_frames(end: StreamEnd) -> list[tuple[int, bytes]]:
-    """Flush the request that opens a stream, and return the first (kind, content) frames of the response.
+    """Flush the request that opens a stream, and return the shim's first frames as (kind, content).
 
-    The response comes from the shim, the task's parent process on the worker. Raises StreamBroken if it does not arrive
-    in time.
+    Raises StreamBroken if none arrive in time.
     """
     deadline = time.monotonic() + RESPONSE_TIMEOUT_S
     while not end.is_closed and (remaining_s := deadline - time.monotonic()) > 0:

@@ -241,7 +241,7 @@ def _environment_extras_notes(
 def _import_paths_from_pth_files(project: Project, local: LocalEnvironment) -> dict[str, str]:
     """Map the project directories that are importable only through a .pth file to that file's name.
 
-    The task's environment will not have that file, so the user is warned that such imports may fail.
+    The task does not get that file, so such imports may fail.
     """
     assert local.path is not None
     added: dict[str, str] = {}

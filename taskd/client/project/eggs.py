@@ -32,10 +32,10 @@ class EggSources:
         self._root = root
 
     def find_source(self, name: str, egg: Path) -> Path | None:
-        """Return the project directory from which an installed egg was built, or None if the project has none.
+        """Return the project directory from which the egg with this canonical name was built, or None.
 
-        An egg does not record its source, so there are two signs: modules identical to the egg's, which is preferred,
-        or an .egg-info for the canonical name `name`. Among several directories, the most recently built one wins.
+        Directories with identical modules are preferred to those with only a matching .egg-info. Among several, the
+        most recently built one wins.
         """
         built_ns = {
             directory: egg_info.stat().st_mtime_ns
@@ -63,10 +63,7 @@ def find_egg_infos(directory: Path) -> dict[str, Path]:
 
 
 def module_sizes(egg: Path) -> dict[str, int]:
-    """Return the size in bytes of each module installed by an egg, keyed by the digest of its content.
-
-    Eggs have no RECORD file, so this computes the same data, with digests in RECORD's format.
-    """
+    """Return the sizes in bytes of an egg's installed modules, keyed by content digest in RECORD format."""
     sizes = {}
     for _, content in _installed_modules(egg):
         digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
@@ -75,10 +72,7 @@ def module_sizes(egg: Path) -> dict[str, int]:
 
 
 def _has_modules_of(egg: Path, directory: Path) -> bool:
-    """Whether `directory` looks like the source of an installed egg: it has all its modules, unchanged.
-
-    False for an egg without modules.
-    """
+    """Whether the egg has modules, and each is in this source directory with the same content."""
     has_any = False
     for name, content in _installed_modules(egg):
         if not os.path.isfile(directory / name) or (directory / name).read_bytes() != content:
@@ -88,10 +82,7 @@ def _has_modules_of(egg: Path, directory: Path) -> bool:
 
 
 def _installed_modules(egg: Path) -> Iterator[tuple[str, bytes]]:
-    """Yield the source path (relative to setup.py) and content of each non-empty module in an egg.
-
-    An egg does not record where it was installed from, so its source directory is identified by comparing these.
-    """
+    """Yield the source path (relative to setup.py) and content of each non-empty module in an egg."""
     metadata = "EGG-INFO" if egg.suffix == ".egg" else egg.name
     for name in _read(egg, f"{metadata}/SOURCES.txt").decode("utf-8", "replace").splitlines():
         is_module = name.endswith(".py") and name != "setup.py" and not os.path.isabs(name)

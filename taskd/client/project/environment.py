@@ -154,10 +154,7 @@ def describe_environment(
 def _require_build_tools(
     project: Project, directories: list[LocalDirectory], resolution: Resolution, python: str, wheelhouse: str
 ) -> None:
-    """Raise InvalidRequest unless the wheelhouse has the build requirements of the project's local packages.
-
-    `wheelhouse` is the directory of wheels that workers install from. `directories` hold the packages' sources.
-    """
+    """Raise InvalidRequest unless the wheelhouse has the build requirements of the project's local packages."""
     build_tools = [line for directory in directories for line in directory.build_requirements]
     if build_tools:
         target = uv_commands.Target(python, resolution.architectures[0], wheelhouse)
@@ -228,8 +225,7 @@ def _reject_pip_target_settings(project: Project) -> None:
 def _option_lines(project: Project, *, has_wheelhouse: bool) -> list[str]:
     """Return the index and build options of the project's requirements.txt, for the generated package list.
 
-    They have to be repeated there, because workers install from that list and not from the project's file. None apply
-    to a project with a wheelhouse (a directory of prebuilt wheels).
+    They have to be repeated there, because workers install from that list and not from the project's file.
     """
     assert project.manifest is not None
     if has_wheelhouse:
@@ -280,9 +276,9 @@ def _archive_contents(
 def _local_environment_contents(
     project: Project, local: LocalEnvironment, resolution: Resolution
 ) -> dict[str, bytes | Path]:
-    """Return extra files, by archive name, that help a worker reproduce the user's Python environment.
+    """Return the archive's optional files that describe the user's environment, by name.
 
-    They describe its conda packages, its modules, and the local packages built without isolation, where these apply.
+    They list its conda packages, module digests, and the local packages built without isolation.
     """
     contents = local.conda.contents() if local.conda else {}
     if resolution.modules:

@@ -31,11 +31,7 @@ class ProjectNotes(NamedTuple):
     notes: Sequence[ProjectNote] = ()
 
     def select_and_mark_shown(self) -> list[str]:
-        """Return the warnings about a project to show for this submission, and remember them as shown.
-
-        Only those that are new since the project's last submission, or marked `is_repeated`, are returned, because a
-        warning on every run gets ignored.
-        """
+        """Return the notes that are new since the project's last submission or `is_repeated`. Record all as shown."""
         if not self.project:
             return []
         key = _digest(self.project)

@@ -55,10 +55,10 @@ class PackageResolver:
         )
 
     def resolve_as_installed(self, target: Target) -> list[Pin]:
-        """Return the exact package versions that reproduce the project's environment for the `target` Python.
+        """Return the pins that reproduce the project's environment for `target`.
 
-        They come from the lock file if there is one, or from a script's own uv settings. Otherwise they are the locally
-        installed versions plus any missing dependencies.
+        They come from the lock file or a script's own uv settings, or else are the installed versions plus missing
+        dependencies.
         """
         has_own_settings = self._project.is_script and uv_settings(self._manifest) and not target.wheelhouse
         if self._project.lock is not None or has_own_settings:
@@ -92,11 +92,7 @@ class PackageResolver:
         return _versions(found) <= _versions(pins) and self._has_locked_wheels(pins, other.python)
 
     def resolve_nearest(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """Resolve the project's packages for a substitute Python version that is incompatible with `pins`.
-
-        A project with a lock file uses its locked versions. Otherwise the packages in the user's environment are all
-        included, at their installed versions where possible.
-        """
+        """Resolve the packages again for a Python that cannot use `pins`, keeping the user's versions if possible."""
         if self._exported_pins is not None:
             return self._locked_pins(target)
         installed = []
@@ -110,11 +106,10 @@ class PackageResolver:
     # -- Without a lock file -------------------------------------------------------------------------------------------
 
     def _installed_pins(self, declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """Return an exact requirement (pin) for each package in the user's environment that workers must install.
+        """Return a pin for each package in the user's environment that workers must install.
 
-        `declared` are the pins resolved from the project's manifest. One that matches the installed package is kept,
-        because it has the right source; the other packages are looked up for `target`. Sets `has_unlisted` if any of
-        them is not declared.
+        A matching `declared` pin is kept, because it has the right source. Sets `has_unlisted` if any package is not
+        declared.
         """
         by_name = {pin.name: pin for pin in declared}
         as_declared = []
@@ -129,11 +124,10 @@ class PackageResolver:
         return [*as_declared, *looked_up]
 
     def _missing_pins(self, installed: Sequence[Pin], declared: Sequence[Pin], target: Target) -> list[Pin]:
-        """Return the pins to add to the user's installed packages, so that the task has all declared dependencies.
+        """Return the pins to add to the installed ones, so that the task has all declared dependencies.
 
-        `declared` is the resolution of the project's manifest. If the user's environment already has all direct
-        requirements, only the packages that are local directories are added. Otherwise all declared packages are,
-        resolved with the installed versions as overrides.
+        If the user's environment already has all direct requirements, only the project's directories are added.
+        Otherwise all declared packages are, resolved with the installed versions as overrides.
         """
         missing = [pin for pin in declared if pin not in installed and pin.path not in self._local.directories]
         if not missing and not self.resolution_error:
@@ -295,10 +289,7 @@ class PackageResolver:
         return pin.name in self._local.project_package_names and not pin.is_directory
 
     def _from_wheelhouse(self, pins: Sequence[Pin], target: Target) -> list[Pin]:
-        """Resolve these pinned packages against the wheelhouse (a directory of wheels) instead of a package index.
-
-        Packages at a local path are returned unchanged.
-        """
+        """Return the same packages, with each download replaced by the wheelhouse's version."""
         local_pins = [pin for pin in pins if pin.path is not None]
         downloads = [pin for pin in pins if pin.path is None]
         # Packages from git and other URLs have to be there as wheels, so they are looked up by name.
@@ -306,10 +297,9 @@ class PackageResolver:
         return local_pins + self._parse_pins(uv_commands.look_up(self._project, requirements_to_find, target))
 
     def _export_as_installed(self, target: Target) -> list[Pin]:
-        """Return the lock file's pinned packages, with each extra and dependency group that the user installed.
+        """Return the lock file's pins, with each extra and dependency group whose packages the user has installed.
 
-        Which ones are installed is inferred from the packages in the local environment. If two of them conflict, the
-        one with more of the user's versions wins.
+        If two of these conflict, the one with more of the user's versions wins.
         """
         installed = {name: package.version for name, package in self._local.packages.items()} | self._local.from_conda
 
@@ -346,10 +336,7 @@ class PackageResolver:
         return [f"--extra={extra}" for extra in extras] + [f"--group={group}" for group in groups]
 
     def _has_locked_wheels(self, pins: Sequence[Pin], python: str) -> bool:
-        """Whether the lock file's wheels for these packages support this Python version.
-
-        Packages that have no wheels at all do not count. True if there is no lock file.
-        """
+        """False if one of these packages has wheels in the lock file, but none for this Python version."""
         lock = self._project.lock
         if lock is None:
             return True

@@ -110,10 +110,7 @@ class PythonChooser:
         return self._with_compatible_systems(pythons[0], self._resolver.resolve_nearest(pins, self._target(pythons[0])))
 
     def _with_compatible_systems(self, python: str, pins: list[Pin]) -> PortablePins:
-        """Bundle the `pins` resolved for `python` with all worker Python versions and architectures they work on.
-
-        The more there are, the more workers can run the task.
-        """
+        """Bundle the `pins` resolved for `python` with all worker Python versions and architectures they work on."""
         first = self._target(python)
         pythons = [python]
         if self._project.pinned_python != python:

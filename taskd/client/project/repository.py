@@ -59,8 +59,7 @@ def with_repository(
 def _check_repository(repository_root: Path, root: Path, explicit_paths: Collection[Path]) -> None:
     """Raise InvalidRequest or OSError if the enclosing git repository should not be sent with the project.
 
-    The project at `root` is then sent alone. It and the `explicit_paths` are sent anyway, so they do not count toward
-    the size limits.
+    The project at `root` and the `explicit_paths` are sent anyway, so they do not count toward the size limits.
     """
     if repository_root == Path.home():
         raise InvalidRequest("the repository is your home directory")
@@ -80,10 +79,7 @@ def _check_repository(repository_root: Path, root: Path, explicit_paths: Collect
 
 
 def _is_included(root: Path, directory: Path, rules: IgnoreRules) -> bool:
-    """Whether sending the repository at `directory` would include the project at `root`, which is below it.
-
-    It would not if any directory on the way is ignored or is a symlink.
-    """
+    """Whether sending `directory` would include `root` below it: nothing on the way is ignored or a symlink."""
     for name in root.relative_to(directory).parts:
         directory /= name
         if directory.is_symlink() or is_never_sent(str(directory)) or rules.is_excluded(name, is_directory=True):
@@ -95,8 +91,7 @@ def _is_included(root: Path, directory: Path, rules: IgnoreRules) -> bool:
 def _walk_sizes(directory: Path, repository_root: Path, rules: IgnoreRules, skipped: Collection[Path]) -> Iterator[int]:
     """Yield the upload size in bytes of each entry under a directory: 0 unless it is a file that would be sent.
 
-    The caller totals the sizes and counts the entries, to stop early if the git repository is too large to send along
-    with the project. Raises InvalidRequest or OSError for a file that could not be sent.
+    Raises InvalidRequest or OSError for a file that could not be sent.
     """
     if len(directory.parts) - len(repository_root.parts) + 2 >= DEPTH_MAX:
         raise InvalidRequest(f"the repository has more than {DEPTH_MAX} levels of directories")

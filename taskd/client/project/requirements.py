@@ -160,10 +160,7 @@ def with_declared_hashes(path: Path, pins: Iterable[Pin], python: str) -> list[P
 
 
 def _hashes_for(pin: Pin, lines: Iterable[str]) -> list[str]:
-    """Return the `--hash` values that a requirements file declares for the pinned version of a package.
-
-    `lines` are the file's lines for that package. Those that pin a different version are skipped.
-    """
+    """Return the `--hash` values in a package's requirement lines, skipping lines that pin another version."""
     hashes = []
     for line in lines:
         exact = re.match(r"[^;@]*?(===?\s*[\w.!+*-]+)", line)

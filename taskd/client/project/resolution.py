@@ -155,10 +155,9 @@ def _module_digests(packages: Sequence[InstalledPackage]) -> dict[str, list[str]
 
 
 def versions_in_other_lists(project: Project) -> dict[str, str]:
-    """Return the package versions pinned by a poetry.lock, pdm.lock or requirements.txt, by package name.
+    """Return the versions in a poetry.lock, pdm.lock or requirements.txt next to the project's pyproject.toml.
 
-    Only files next to the project's pyproject.toml count. The resolution prefers these versions, and the user is
-    notified of differences.
+    The resolution prefers these versions.
     """
     assert project.manifest is not None
     versions: dict[str, str] = {}
@@ -187,10 +186,7 @@ def _can_change(pin: Pin, project: Project, local: LocalEnvironment) -> bool:
 
 
 def _digest(project: Project, resolution: Resolution, conditions: object) -> str:
-    """Hash the inputs of a dependency resolution, to detect when the cached resolution is stale.
-
-    This covers the project's dependency files, its local packages and `conditions`, but not the package index.
-    """
+    """Hash everything that a resolution depends on, except the package index, to detect a stale cache entry."""
     assert project.manifest is not None
     packages = [project.manifest.parent, *(pin.path for pin in resolution.pins(project) if pin.path is not None)]
     files = [file for package in (Path(project.root), *packages) for file in _dependency_files(package)]

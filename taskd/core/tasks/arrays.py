@@ -245,9 +245,9 @@ class ArrayTaskBuilder:
         return list(accumulate((last - first + 1 for first, last in self._ranges), initial=0))
 
     def _item(self, index: int) -> msgspec.Raw:
-        """Return the JSON input of the array task with this 1-based index, such as its line or its params.
+        """Return the JSON item (such as a line or params) of the array task with this 1-based index.
 
-        These items are stored in compressed blocks, and the last block used is cached.
+        Items are stored in compressed blocks, and the last block used is cached.
         """
         block_index, index_in_block = divmod(index - 1, BLOCK_ITEMS)
         if self._cached_block_index != block_index:

@@ -78,10 +78,9 @@ class Backlog(Struct, array_like=True):
     waiting: list[WaitingCount] = []
 
     def split(self, size: int) -> list[Backlog]:
-        """Split the unfinished tasks into parts, so that a new leader can load one part per event loop iteration.
+        """Split the backlog into one or more parts, so that a new leader can load one per tick.
 
-        There is at least one part. Each has at most `size` rows, and `size` groups each of ready, delayed and waiting
-        tasks. The last part also gets all deadlines and dependents.
+        Each has at most `size` rows and `size` groups of each kind.
         """
         longest = max(len(self.rows), len(self.ready), len(self.delayed), len(self.waiting), 1)
         spans = [slice(start, start + size) for start in range(0, longest, size)]
@@ -155,10 +154,9 @@ class BacklogLoader:
         self._dependents: list[Dependent] = []
 
     def add_tasks(self, tasks: Iterable[RowColumns]) -> Iterator[RowColumns]:
-        """Add waiting tasks to the backlog in compact form, and yield the rest, whose full rows must be read.
+        """Add waiting tasks in compact form, and yield the rest, whose full rows must be read.
 
-        The compact form is just an ID and a time, so that a huge queue fits in memory. `tasks` must be in ID order.
-        Raises msgspec.DecodeError if a task is corrupt.
+        `tasks` must be in ID order. Raises msgspec.DecodeError if a task is corrupt.
         """
         for columns in tasks:
             self.count += 1
@@ -217,10 +215,7 @@ class BacklogLoader:
         return True
 
     def backlog(self, full_rows: list[TaskRow]) -> Backlog:
-        """Return the unfinished tasks added so far as a Backlog, which holds most of them as packed IDs.
-
-        `full_rows` are the rows of the tasks that `add_tasks` yielded, because they need their complete row.
-        """
+        """Build the backlog of all added tasks. `full_rows` are the rows of those that `add_tasks` yielded."""
         ready = [ReadyTasks(spec, bytes(timed_ids)) for spec, timed_ids in self._ready.values()]
         delayed = [DelayedTasks(state, spec, bytes(timed_ids)) for state, spec, timed_ids in self._delayed.values()]
         return Backlog(

@@ -130,9 +130,9 @@ def merge_origins(one: AttemptOrigin | None, other: AttemptOrigin | None) -> Att
 
 
 def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
-    """Return the snapshots and worker directories from which a `resume` task's next attempt can continue.
+    """Return the snapshots and directories from which a `resume` task's next attempt can continue.
 
-    This replays the task's attempts on top of the state that it inherited from the task that it retries, if any.
+    The state inherited from the task that it retries, if any, is the starting point.
     """
     assert spec.files is not None
     state = spec.files.inherited or ResumeState(task_id)
@@ -143,10 +143,7 @@ def resume_state(task_id: bytes, spec: TaskSpec, record: Record) -> ResumeState:
 
 
 def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
-    """Return how many seconds of run time a `resume` task would keep by restarting from its snapshot.
-
-    That is the snapshot that the next attempt would use. Returns 0 if there is none.
-    """
+    """Return the seconds of work in the snapshot that the next attempt would start from, or 0 without one."""
     state = resume_state(task_id, spec, record)
     saved = state.fallback or state.newest
     if saved is None:
@@ -159,9 +156,9 @@ def snapshot_work_s(task_id: bytes, spec: TaskSpec, record: Record) -> float:
 
 
 def state_for_retry(row: TaskRow) -> ResumeState | None:
-    """Return the snapshots and directories that a finished task's retry can resume from, or None if none.
+    """Return the resume state that a finished task's retry inherits, or None if it starts afresh.
 
-    The retry of a successful task always starts afresh. The caller passes the result through `with_chosen_fallback`.
+    A success ends the chain. The caller passes the result through `with_chosen_fallback`.
     """
     spec = decode_spec(row.spec)
     if not spec.resumes or row.state == SUCCEEDED:
@@ -246,10 +243,10 @@ def _with_fallback(
 
 
 def _state_at_start(state: ResumeState, origin: AttemptOrigin) -> ResumeState:
-    """Return a task's resume state as of an attempt's start, given what that attempt resumed from.
+    """Return the resume state as of an attempt's start, given what the attempt resumed from.
 
-    `origin` is nothing, a directory or a snapshot, and `work_s` is set to the run time that it preserves. Starting from
-    the fallback (an older snapshot, used when newer state may be corrupt) discards all other saved states.
+    `work_s` is set to the run time that `origin` preserves. Starting from the fallback snapshot discards all other
+    saved states.
     """
     fallback = state.fallback
     state = replace(state, fallback=None)
@@ -283,11 +280,7 @@ def _has_final_snapshot(attempt: Attempt) -> bool:
 
 
 def _is_far_ahead_of_snapshot(attempt: Attempt, directory: UsedDirectory) -> bool:
-    """Whether a finished attempt's directory has enough work beyond its last snapshot to wait for its worker.
-
-    If so, the task resumes only on that worker, instead of from the snapshot elsewhere. That applies unless the attempt
-    was lost shortly after a snapshot and the directory has no changes from `taskd exec`.
-    """
+    """Whether a finished attempt's directory holds enough unsaved work to be worth waiting for its worker."""
     if attempt.outcome is None or _has_final_snapshot(attempt):
         return False
     leftover = decode_report(attempt.report).leftover

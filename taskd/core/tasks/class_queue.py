@@ -148,7 +148,7 @@ class ClassQueue:
             self._spill()
 
     def remove(self, task: Task) -> None:
-        """Remove a task that is in memory: in the heap at the head of the queue, or spilled and not yet evicted."""
+        """Remove a task that is in memory, whether in the head or spilled."""
         _, timed_id = task_rank(task)
         if self._spilled.pop(timed_id, None) is not None:
             return
@@ -170,10 +170,7 @@ class ClassQueue:
         self._head_bound = ranks[keep]
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Drop the tasks beyond the queue's in-memory window whose rows are safely on disk, and return them.
-
-        Only their IDs are kept, so that they can be read back when their turn approaches.
-        """
+        """Drop the spilled tasks that are durable from memory, keeping only their IDs, and return them."""
         evicted = {timed_id: task for timed_id, task in self._spilled.items() if is_durable(task.id)}
         for timed_id, task in evicted.items():
             del self._spilled[timed_id]
@@ -181,10 +178,7 @@ class ClassQueue:
         return list(evicted.values())
 
     def load(self, priority: int, timed_ids: bytes) -> None:
-        """Enqueue tasks of one priority by ID alone, leaving their rows on disk until they near the head.
-
-        `timed_ids` is a concatenation of (submission time, ID) pairs, packed so that they sort by age.
-        """
+        """Enqueue tasks of one priority that are only on disk, given their concatenated timed IDs."""
         packed = self._on_disk_set(-priority)
         packed.extend(timed_ids)
         first = packed.first()
@@ -215,10 +209,9 @@ class ClassQueue:
         return True
 
     def next_page(self, count_max: int) -> list[bytes]:
-        """Choose the next tasks to read from disk to refill the queue's in-memory head.
+        """Return the timed IDs of the next tasks to read from disk and pass to `on_page_read`.
 
-        Returns their timed IDs (submission time plus ID); the caller passes the tasks to `on_page_read`. If the next
-        tasks are still in memory (spilled, but not yet durable), they move to the head immediately and the result is
+        If the next tasks are spilled, and thus still in memory, they move to the head immediately and the result is
         empty.
         """
         bound = self._first_spilled() if self._spilled else None
@@ -231,10 +224,10 @@ class ClassQueue:
         return list(self._being_read)
 
     def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Add the `tasks` read from disk to the in-memory heap, and return those that were added.
+        """Add the `tasks` read from disk to the head, and return those that were added.
 
-        A task that was loaded or removed during the read is skipped. `page` is what `next_page` returned: IDs prefixed
-        with their submission time. Those without a task are dropped.
+        A task that was loaded in the meantime is skipped. `page` is what `next_page` returned; its IDs without a task
+        are dropped.
         """
         needed = []
         for task in tasks:
@@ -259,11 +252,9 @@ class ClassQueue:
         return min(map(task_rank, self._spilled.values()))
 
     def _unspill(self) -> None:
-        """Refill the head of the queue with overflow tasks that are still in memory, avoiding a disk read.
+        """Move spilled tasks back into the head while they rank before all tasks on disk.
 
-        Tasks are spilled when the head is full, and stay in memory until their rows are durable. To preserve dispatch
-        order, only those that rank before all tasks on disk move back. Also updates `_head_bound`. Must not be called
-        while a page is being read.
+        Also updates `_head_bound`. Must not be called while a page is being read.
         """
         bound = self._first_on_disk() if self._on_disk else None
         ranks = nsmallest(max(1, self._window // 2), map(task_rank, self._spilled.values())) if self._spilled else []

@@ -97,10 +97,7 @@ def _negates_comparison(match: re.Match[str]) -> bool:
 
 
 def parse_submitted(text: str) -> Constraint:
-    """Parse a worker label constraint from a new submission, validating it more strictly than `parse`.
-
-    Raises ValueError if it is malformed, or if it compares GPU memory with anything but a size.
-    """
+    """Like `parse`, but also raise ValueError if GPU memory is compared with anything but a size."""
     constraint = parse(text)
     if constraint.key == GPU_MEMORY_LABEL and any(_parse_size_range(value) is None for value in constraint.values):
         raise ValueError(f"{text!r} needs a size with a unit, as in '{GPU_MEMORY_LABEL}>=40GiB'")

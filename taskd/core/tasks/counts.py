@@ -38,10 +38,7 @@ class Counts:
         self._queues_max = QUEUES_KEPT
 
     def add(self, state: TaskState, spec: TaskSpec, delta: int = 1) -> None:
-        """Add `delta` tasks like `spec` to the unfinished-task counts by queue, owner, scheduling class and parent.
-
-        A negative delta removes tasks.
-        """
+        """Add `delta` tasks of the scheduling class of `spec`. A negative delta removes tasks."""
         self.counts_for_queue(spec.queue)[state] += delta
         self.total += delta
         owner = spec.owner

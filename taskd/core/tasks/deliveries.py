@@ -12,10 +12,9 @@ from taskd.protocol.messages import AttemptProgress
 
 
 def owners_at_delivery_limit(deliveries: Iterable[tuple[str, AttemptProgress | None]], slots: int) -> set[str]:
-    """Return the owners who may not start another `fetch` task on a worker, because their uploads are piling up.
+    """Return the owners who may not start another `fetch` task on a worker, because their uploads pile up.
 
-    That is the case if an owner has more pending result uploads than the worker has slots, or if one of them is waiting
-    for space in the file store. `deliveries` holds the owner and progress of each result upload on that worker.
+    `deliveries` holds the owner and progress of each result upload on that worker.
     """
     counts = Counter[str]()
     owners = set()

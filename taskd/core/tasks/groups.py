@@ -11,10 +11,9 @@ FAILURE_THRESHOLD = 3  # consecutive failures
 
 
 def task_group_key(task_id: bytes, spec: TaskSpec) -> GroupKey:
-    """Return the key of the group of similar tasks whose failures are counted together with this task's.
+    """Return the key of a task's group: an array, or one owner's calls of one handler or function.
 
-    A group is an array, or one owner's calls of one handler or function. A standalone command or notification is its
-    own group, with `task_id` as the key.
+    A standalone command or notification is its own group, with `task_id` as the key.
     """
     if spec.array_task is not None:
         return spec.array_task.array

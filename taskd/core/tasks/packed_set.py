@@ -17,7 +17,6 @@ class PackedSet:
     """A sorted set of `width`-byte elements. Appending at the end is cheapest."""
 
     def __init__(self, width: int) -> None:
-        """Create an empty set of `width`-byte values, stored back to back in chunks to save memory."""
         self._width = width
         self._chunk_bytes = CHUNK_ELEMENTS * width
         self._chunks: list[bytearray] = []  # no chunk is empty
@@ -35,11 +34,7 @@ class PackedSet:
         return chunk[offset : offset + self._width] == element
 
     def add(self, element: bytes) -> None:
-        """Insert a fixed-width element in sorted order, unless it is already present.
-
-        Elements are packed into sorted chunks. A new largest element is simply appended, and an oversized chunk is
-        split.
-        """
+        """Insert an element, unless it is already present."""
         width = self._width
         chunks = self._chunks
         if not chunks or element > chunks[-1][-width:]:
@@ -65,10 +60,7 @@ class PackedSet:
             self._first_elements.insert(index + 1, bytes(rest[:width]))
 
     def extend(self, elements: bytes) -> None:
-        """Add many elements, given as their concatenated bytes.
-
-        This is fast if they ascend and come after all existing elements.
-        """
+        """Add concatenated elements. This is fast if they ascend and come after all existing elements."""
         width = self._width
         chunks = self._chunks
         split_elements = [elements[start : start + width] for start in range(0, len(elements), width)]
@@ -178,10 +170,9 @@ class PackedSet:
 def pop_smallest_across(
     sets: dict[int, PackedSet], count_max: int, bound: tuple[int, bytes] | None
 ) -> dict[bytes, int]:
-    """Pop up to `count_max` of the smallest elements from several sets, ordered by (set key, element).
+    """Pop up to `count_max` of the smallest elements before `bound`, ordered by (set key, element).
 
-    This picks the next page of a queue that is split over several sets. `bound` is an exclusive upper limit in that
-    order, or None. Returns the elements in order, each mapped to its set's key. Sets that become empty are removed.
+    Returns them in order, each mapped to its set's key. Sets that become empty are removed.
     """
     popped: dict[bytes, int] = {}
     for key in nsmallest(count_max, sets):  # No set is empty, and a user can create a million of them.

@@ -35,10 +35,9 @@ REJECTION_REASONS = {
 
 
 def task_kinds(type: str, owner: str, origin: str) -> int:
-    """Return the privilege categories that a task falls into, as a bit mask.
+    """Return a task's privilege categories as a bit mask, for comparison with `rejected_kinds`.
 
-    A worker rejects some categories, because it would run them with more privileges than their submitter has. Placement
-    compares the two masks. `origin` is the key role of the node at which the task was submitted.
+    `origin` is the key role of the node at which the task was submitted.
     """
     is_from_worker = origin != "scheduler"
     kinds = FROM_WORKER if is_from_worker else 0
@@ -50,10 +49,9 @@ def task_kinds(type: str, owner: str, origin: str) -> int:
 
 
 def rejected_kinds(labels: Mapping[str, str], *, trusts_workers: bool = False) -> int:
-    """Return a bit mask of the tasks that a worker with these labels must reject, to avoid privilege escalation.
+    """Return the bit mask of task kinds that a worker with these labels rejects, to avoid privilege escalation.
 
-    For example, a worker that runs commands as root rejects those of other users. Placement compares the mask with
-    `task_kinds`. With `trusts_workers`, the submitter that a worker reports is trusted.
+    With `trusts_workers`, the submitter that a worker reports is trusted.
     """
     rejected = 0
     for kind, (label, value) in _GUARDS.items():

@@ -39,12 +39,6 @@ class ReadyQueue:
     """
 
     def __init__(self, window: int) -> None:
-        """Create an empty queue that keeps at most `window` tasks per scheduling class in memory.
-
-        Each class has its own queue. It is `stuck` if it found no capacity, and then only tries workers that have
-        gained some; otherwise it is `fresh`. Side queues hold the tasks that must avoid some workers, so that they do
-        not block the rest of their class.
-        """
         self.fresh: dict[ClassQueue, None] = {}
         self.stuck: dict[ClassQueue, None] = {}
         self.to_refill: dict[ClassQueue, None] = {}  # queues that need their next page
@@ -63,10 +57,9 @@ class ReadyQueue:
         self._classes_max = CLASSES_KEPT
 
     def class_of(self, spec: TaskSpec) -> SchedulingClass:
-        """Return a spec's scheduling class, which is shared by all tasks that fit the same workers.
+        """Return a spec's scheduling class. Equal classes are the same object.
 
-        Classes are interned, so equal ones are the same object, and a new one gets an empty queue. Raises ValueError
-        for an invalid constraint.
+        Raises ValueError for an invalid constraint.
         """
         key = class_key(spec)
         scheduling_class = self._scheduling_classes.get(key)
@@ -123,10 +116,9 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def move(self, task: Task, restriction: Restriction | None) -> ClassQueue | None:
-        """Move a task that must avoid some workers to a side queue, so it does not block the tasks behind it.
+        """Move a task to the side queue for `restriction`, or back to its class queue if that is None.
 
-        There is one side queue per scheduling class and `restriction`. None moves the task back to its class's main
-        queue. Returns the destination queue, or None if the side queues are full.
+        Returns the destination queue, or None if the side queues are full.
         """
         assert task.scheduling_class is not None
         if restriction is None:
@@ -153,11 +145,9 @@ class ReadyQueue:
         return [*self._class_queues.values(), *self._side_queues.values()]
 
     def _update_sets(self, class_queue: ClassQueue) -> None:
-        """Reindex a class queue after it changed, so that placement and paging visit only the queues that need it.
+        """Update a changed class queue's membership in the fresh, stuck, parked, refill and evict sets.
 
-        An empty queue leaves the placement sets (`fresh` and `stuck`), and is deleted if it is a side queue. A
-        non-empty one that is in neither becomes fresh, unless a limit has parked it. It is also marked if it must load
-        tasks from disk or can evict some from memory.
+        A side queue that became empty is deleted.
         """
         if not class_queue.is_ready:
             self.fresh.pop(class_queue, None)
@@ -188,10 +178,9 @@ class ReadyQueue:
         self._update_sets(class_queue)
 
     def evict(self, is_durable: Callable[[bytes], bool]) -> list[Task]:
-        """Free memory by dropping queued tasks that are far from the front of their queue, and return them.
+        """Drop the spilled tasks (those beyond a queue's in-memory window) that are durable, and return them.
 
-        Only tasks whose rows are on disk (`is_durable`) can be dropped, since they are read back later. The others are
-        tried again in the next call.
+        The others are tried again in the next call.
         """
         to_evict = self.to_evict
         self.to_evict = {}
@@ -200,10 +189,7 @@ class ReadyQueue:
         return evicted
 
     def mark_loaded(self, spec: TaskSpec, task_id: bytes) -> bool:
-        """Record that a queued task is now in memory, and return whether it had been only on disk.
-
-        For tasks evicted from memory, the queue keeps just an index entry, which this removes.
-        """
+        """Record that a queued task is now in memory, and return whether it had been only on disk."""
         scheduling_class = self.class_of(spec)
         class_queue = self._class_queues[scheduling_class]
         if not class_queue.mark_loaded(spec, task_id):
@@ -212,10 +198,10 @@ class ReadyQueue:
         return True
 
     def next_pages(self, count_max: int) -> list[tuple[ClassQueue, list[bytes]]]:
-        """Choose queued tasks to read back from disk, for the class queues that are running low in memory.
+        """Return the timed IDs to read from disk for the class queues whose heads are running low.
 
-        Returns up to `count_max` packed (time, task ID) keys in total, by class queue; queues that get none stay in
-        `to_refill`. Pass the loaded tasks to `on_page_read`.
+        At most `count_max` are returned in total; the remaining queues stay in `to_refill`. Pass the loaded tasks to
+        `on_page_read`.
         """
         pages = []
         while self.to_refill and count_max:
@@ -229,10 +215,9 @@ class ReadyQueue:
         return pages
 
     def on_page_read(self, class_queue: ClassQueue, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Refill a class queue with tasks that were loaded from disk, and return those that were still needed.
+        """Refill a class queue with the `tasks` read for `page`, and return those that were still needed.
 
-        `page` lists the timed IDs that were requested, and `tasks` those that were read. A task is not needed if it
-        left the queue or was loaded another way during the read.
+        A task is not needed if it was loaded another way during the read.
         """
         for task in tasks:
             task.scheduling_class = class_queue.scheduling_class
@@ -264,20 +249,14 @@ class ReadyQueue:
             self.stuck[class_queue] = None
 
     def park(self, class_queue: ClassQueue, blocker: Blocker) -> None:
-        """Exclude a scheduling class's ready tasks from placement until `blocker` lets them start again.
-
-        `blocker` is a full or paused queue, a limit, or NO_WORKER.
-        """
+        """Exclude a class queue from placement until `blocker` (a queue, a limit or NO_WORKER) is lifted."""
         self.fresh.pop(class_queue, None)
         self.stuck.pop(class_queue, None)
         class_queue.parked_by = blocker
         self.parked.setdefault(blocker, {})[class_queue] = None
 
     def unpark(self, blockers: Iterable[Blocker]) -> None:
-        """Make placement reconsider the class queues that it was skipping because of these blockers.
-
-        Call this when a blocker, such as a paused queue or an exhausted limit, may have been lifted.
-        """
+        """Make placement reconsider the class queues parked by these blockers, which may have been lifted."""
         if not self.parked:
             return
         for blocker in blockers:

@@ -28,11 +28,7 @@ def count_failures(record: Record) -> int:
 
 
 def without_duplicates(record: Record) -> list[Attempt]:
-    """Return the attempts that count toward the task's retry and crash limits.
-
-    If an attempt was presumed lost but reappeared and was adopted, the replacements started in the meantime were
-    redundant, and are excluded.
-    """
+    """Return the attempts, without the redundant replacements for one that was presumed lost but reappeared."""
     kept: list[Attempt] = []
     for attempt in record.attempts:
         while kept and kept[-1].number > attempt.number:  # An adoption moves an attempt after its replacements.
@@ -47,10 +43,10 @@ def is_unavailable_retry_free(spec: TaskSpec, record: Record, now_utc: float) ->
 
 
 def unavailable_delay_s(record: Record, now_utc: float) -> float:
-    """Return how long to wait before retrying a call whose HTTP service was unavailable (e.g. a 503).
+    """Return the retry delay after a 503: as long as the task has been getting 503s, so that delays double.
 
-    The delay equals the time for which that has been the case, so it doubles, up to UNAVAILABLE_DELAY_S_MAX. A longer
-    `Retry-After` wins. The result is capped at the remainder of UNAVAILABLE_S_MAX.
+    They stop growing at UNAVAILABLE_DELAY_S_MAX, but a longer `Retry-After` wins. The result is capped at the remainder
+    of UNAVAILABLE_S_MAX.
     """
     elapsed_s = _unavailable_for_s(record, now_utc)
     retry_after_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
@@ -59,11 +55,7 @@ def unavailable_delay_s(record: Record, now_utc: float) -> float:
 
 
 def _unavailable_for_s(record: Record, now_utc: float) -> float:
-    """Return how long the task's service has been responding with HTTP 503, or 0 if it never has.
-
-    The time counts from the dispatch of the first such attempt. It determines the backoff, and when 503s start to use
-    up retries.
-    """
+    """Return the time since the first attempt that got a 503 was dispatched, or 0 if there is none."""
     for attempt in record.attempts:
         if attempt.outcome is Outcome.UNAVAILABLE:
             return max(0.0, now_utc - attempt.dispatched_utc)

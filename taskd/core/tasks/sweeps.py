@@ -59,7 +59,7 @@ class SweepArray:
     def has_opened(self) -> bool:
         """Whether this finished array got past its start time and dependencies, and began running tasks.
 
-        This is inferred from its `reason`: only an array that reached the state OPEN has its task counts there.
+        Only an array that reached the state OPEN has its task counts as its `reason`.
         """
         record = decode_record(self.row.record)
         return bool(record.reason) and record.reason_code != "dependency"
@@ -75,10 +75,6 @@ class Sweep:
     """The sweep containing the array `array_id`. `rows` holds its row and all rows reachable via `linked_arrays`."""
 
     def __init__(self, array_id: bytes, rows: Mapping[bytes, TaskRow]) -> None:
-        """Assemble the sweep that contains `array_id`: the original array and all its retries.
-
-        `rows` must hold that array's row and all rows reachable via `linked_arrays`.
-        """
         self.arrays = _sweep_arrays(array_id, rows)  # oldest first
         self.first = self.arrays[0]
         self.latest = self.arrays[-1]
@@ -94,10 +90,9 @@ class Sweep:
 
     @cached_property
     def current(self) -> dict[SweepArray, list[range]]:
-        """For each array of the sweep, the index ranges whose latest run is in that array.
+        """The index ranges whose latest run is in each array, omitting arrays that retries fully superseded.
 
-        A retry is a new array that supersedes some indexes. Fully superseded arrays are omitted. Cost grows with
-        `range_count`.
+        Cost grows with `range_count`.
         """
         current: dict[SweepArray, list[range]] = {}
         for indexes, sweep_array in self._ranges(0, ARRAY_INDEX_MAX):
@@ -166,10 +161,7 @@ class Sweep:
         return starts, holders
 
     def _ranges(self, first: int, last: int) -> Iterator[tuple[range, SweepArray]]:
-        """Yield the sweep's indexes from `first` to `last` as ranges, each with the latest array that contains it.
-
-        That array is the most recent retry of those indexes, or else the first run.
-        """
+        """Yield the sweep's indexes from `first` to `last` as ranges, each with the latest array containing it."""
         starts, holders = self._interval_map
         for position in range(bisect_right(starts, first) - 1, bisect_right(starts, last)):
             if (sweep_array := holders[position]) is not None:

@@ -49,9 +49,9 @@ class TaskTimers:
         self._near[kind].clear(task_id)
 
     def next(self) -> float | None:
-        """Return the UTC time of the next task start time or start deadline, or None if there is none.
+        """Return the UTC time at which the next timer is due, or None if there is none.
 
-        Timers of tasks that are only on disk (far timers) are ignored while the rows of due ones are being read.
+        Timers of disk-only tasks are ignored while a page of them is being read.
         """
         near = self._near
         due_utc = earliest(near[READY].next(), near[START_DEADLINE].next())
@@ -63,10 +63,7 @@ class TaskTimers:
         return due_utc
 
     def pop_due(self, now_utc: float) -> list[tuple[TimerKind, bytes]]:
-        """Remove and return up to PAGE_TASKS due timers of in-memory tasks, as (kind, task ID).
-
-        Timers for delayed starts (READY) come before those for start deadlines.
-        """
+        """Remove and return up to PAGE_TASKS due timers of in-memory tasks as (kind, task ID), READY ones first."""
         due: list[tuple[TimerKind, bytes]] = []
         for kind, near in self._near.items():
             due += [(kind, task_id) for task_id in near.pop_due(now_utc, PAGE_TASKS - len(due))]
@@ -89,10 +86,9 @@ class TaskTimers:
         return len(self._near[READY]) > self._window
 
     def spill_latest(self, is_durable: Callable[[bytes], bool]) -> list[bytes]:
-        """If too many delayed tasks are in memory, pick those that start last to be kept only on disk.
+        """If too many delayed tasks are in memory, make those that start last disk-only, down to half a window.
 
-        Half of the limit (the window) remains in memory. Only tasks whose rows are durable qualify, and their timers
-        are kept in packed form. Returns the IDs of the tasks that the caller must evict.
+        Only tasks whose rows are durable qualify. Returns the IDs of the tasks that the caller must evict.
         """
         if not self.is_over_window:
             return []
@@ -133,10 +129,7 @@ class TaskTimers:
         return list(self._being_read)
 
     def finish_read(self, kind: TimerKind, task_id: bytes) -> bool:
-        """Record that the task of a due timer has been read from disk, and return whether that read was pending.
-
-        `start_far_read` hands out no further timers until this is called for each one on its previous page.
-        """
+        """Record that a due timer's task was read from disk, and return whether that read was pending."""
         if (kind, task_id) not in self._being_read:
             return False
         del self._being_read[kind, task_id]

@@ -228,7 +228,7 @@ class PeerCalls:
         """
         if incoming is not None:
             incoming.task = task = self._group.create_task(self._handle_call(incoming, origin))
-            # Use a callback, because a coroutine canceled before its first step never runs its `finally`.
+            # Use a callback, because a coroutine cancelled before its first step never runs its `finally`.
             task.add_done_callback(lambda _: self._inbox.remove(incoming))
 
     def _reject(self, node_id: int, call_id: int, error: TaskdError) -> None:

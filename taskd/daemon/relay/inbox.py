@@ -27,7 +27,6 @@ class IncomingCall:
     """A call from a peer: its body as it arrives, then the task that handles it."""
 
     def __init__(self, node_id: int, request: msg.Request) -> None:
-        """Track an API request that the node `node_id` relayed to us: its body so far, and response flow control."""
         self.node_id = node_id
         self.request = request
         self.started_at = asyncio.get_running_loop().time()
@@ -78,10 +77,9 @@ class Inbox:
         return self._admit_bytes(incoming, len(request.body), is_complete=request.last)
 
     def add_part(self, node_id: int, part: msg.RequestPart) -> IncomingCall | None:
-        """Append a chunk to the body of a request from another node, and return the call once it is complete.
+        """Append a chunk to a call's body, and return the call if that completes it.
 
-        Returns None if more chunks are expected, or if the call is unknown, already complete, or rejected for exceeding
-        a size limit.
+        Returns None otherwise, including when the call is unknown, already complete, or rejected for its size.
         """
         incoming = self.get(node_id, part.call)
         if incoming is None or incoming not in self._incomplete:
@@ -92,9 +90,9 @@ class Inbox:
         return self._admit_bytes(incoming, len(part.body), is_complete=part.last)
 
     def _admit_bytes(self, incoming: IncomingCall, added_bytes: int, *, is_complete: bool) -> IncomingCall | None:
-        """Count newly received body bytes of a peer's request, and reject the request if a size limit is exceeded.
+        """Count received body bytes, and reject the call if they exceed a limit.
 
-        Returns the call once its body is complete, or None if it was rejected or more parts are to come.
+        Returns the call if it is complete and was not rejected.
         """
         incoming.size_bytes += added_bytes
         self._size_bytes += added_bytes
@@ -142,7 +140,7 @@ class Inbox:
         self._size_bytes -= incoming.size_bytes
 
     def _stop_receiving(self, incoming: IncomingCall) -> None:
-        """Cancel the receive timeout of another node's request, once its body is complete or it is removed."""
+        """Stop waiting for the rest of a call's body, and cancel its timeout."""
         self._incomplete.pop(incoming, None)
         if incoming.timer is not None:
             incoming.timer.cancel()

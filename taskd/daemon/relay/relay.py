@@ -62,7 +62,6 @@ class _RelayedRequest:
     """The retry state of one relayed request."""
 
     def __init__(self, relay: Relay, request: ApiRequest) -> None:
-        """Set up the retry state for forwarding `request` to the leader, or to its successor after a failover."""
         self.request = request
         self.shell = relay.shell
         self._relay = relay

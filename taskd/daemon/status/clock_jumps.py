@@ -18,9 +18,9 @@ class ClockJumpDetector:
         self._jumped_at = 0.0  # monotonic
 
     def problems(self, offset_s: float, now: float) -> list[Problem]:
-        """Report a jump of the system clock, given `offset_s`, the current UTC time minus the monotonic time.
+        """Record `offset_s` (UTC minus monotonic time), and report a jump of the system clock.
 
-        Each call records the offset. A jump is a problem until the clock jumps back or ACCEPTED_AFTER_S has passed.
+        A jump is a problem until the clock jumps back or ACCEPTED_AFTER_S has passed.
         """
         if abs(offset_s - self._offset_s) >= JUMP_S_MIN:
             self._jumped_at = now

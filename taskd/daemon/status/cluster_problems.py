@@ -114,7 +114,7 @@ class ClusterProblems:
         return Problem(NO_LEADER, self._views.no_leader_reason(), advice)
 
     def _no_usable_worker(self, scheduler: Scheduler) -> Iterator[NodeProblem]:
-        """Yield a cluster-wide problem (node None) if no worker is connected, or all connected ones are drained."""
+        """Yield a cluster-wide problem if no worker is connected, or all connected ones are drained."""
         workers = [worker for worker in scheduler.registry if worker.is_connected]
         if not workers:
             yield None, Problem("no_worker", "no worker is connected", "start one: taskd start --role worker")

@@ -147,10 +147,9 @@ class ClusterViews:
         return await service_list(leader, monotonic())
 
     async def wait_for_offers(self) -> bool:
-        """After a failover, wait briefly for the workers to reconnect and advertise their task types.
+        """Wait briefly for the workers to send their offers to a new leader, and return whether it waited.
 
-        Returns whether it waited, in which case the caller should repeat whatever depended on those types, such as
-        validation.
+        If so, the caller should repeat any validation that depended on their task types.
         """
         deadline = monotonic() + AWAIT_WORKERS_S
         has_waited = False
@@ -413,20 +412,14 @@ class ClusterViews:
         return find_handler(type, self._scheduler.registry)
 
     def would_reject(self, worker: int, spec: TaskSpec) -> bool:
-        """Whether a worker's security rules forbid this task, because of its owner or the key it was submitted with.
-
-        For example, a worker may reject root's commands. False for an unknown worker.
-        """
+        """Whether a worker would reject this task because of its owner or origin. False for an unknown worker."""
         known_worker = self._scheduler.registry.get(worker)
         return known_worker is not None and bool(
             known_worker.rejected_kinds & task_kinds(spec.type, spec.owner, spec.origin)
         )
 
     def is_excluded(self, worker: int, spec: TaskSpec) -> bool:
-        """Whether a worker is connected and not drained, but could never run this task.
-
-        Used to reject a retry that needs a directory that exists only on that worker.
-        """
+        """Whether a worker is connected and not drained, but could never run this task."""
         known_worker = self._scheduler.registry.get(worker)
         if known_worker is None or not known_worker.is_connected or known_worker.drain_reason is not None:
             return False
@@ -496,10 +489,9 @@ class ClusterViews:
         )
 
     def _is_replicated(self) -> bool:
-        """Whether the cluster status should report durability as "replicated" rather than "local".
+        """Whether this node knows of a second replica of the tasks.
 
-        The leader knows this for the whole cluster, as does any scheduler with a shared database. A standby knows only
-        whether it is in sync itself, and a worker-only node reports False.
+        A standby without a shared database knows only whether it is one itself.
         """
         scheduler = self._node.scheduler
         if scheduler is None:

@@ -105,7 +105,7 @@ class LiveFeed:
         return self._encoded[problems]
 
     def _refresh(self, scheduler: Scheduler, now: float) -> None:
-        """Rebuild the cluster summary for `GET /v1/live`, and wake its readers if it changed or a resend is due.
+        """Rebuild the cluster summary, and wake its readers if it changed or the last one is RESEND_S old.
 
         The summary of why tasks are waiting is costly, so the longer it takes, the less often it is recomputed.
         """

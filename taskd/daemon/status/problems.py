@@ -69,7 +69,7 @@ class ProblemList:
         return next((problem for problem in self._run_local_checks() if problem.kind == kind), None)
 
     async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
-        """Pass this node's problems to `report` and announce changes to the list, until canceled."""
+        """Pass this node's problems to `report` and announce changes to the list, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
             self._task_problems = self._run_guarded(self._cluster_problems.find_expensive)
@@ -84,9 +84,9 @@ class ProblemList:
                 self._announced = {}
 
     def _merge(self, cluster_wide: Sequence[NodeProblem], local: Sequence[Problem]) -> dict[_Key, ProblemView]:
-        """Combine the cluster-wide problems, this node's and those that other nodes reported, without duplicates.
+        """Merge and deduplicate the cluster-wide problems, this node's, and those that other nodes reported.
 
-        If the list exceeds its count or size limit, it is truncated and ends with the TOO_MANY problem.
+        A list that exceeds its count or size limit is truncated and ends with TOO_MANY.
         """
         found: dict[_Key, ProblemView] = {}
         chars = 0

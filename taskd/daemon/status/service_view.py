@@ -43,10 +43,9 @@ class _TypeTotals(Struct):
 
 
 async def service_list(leader: Leader, now: float) -> ServiceList:
-    """Build the response for `GET /v1/services`: each service and handler pool, and statistics per task type.
+    """Build the response for `GET /v1/services`: all instances and task types, with their statistics.
 
-    Yields to the event loop after each worker and each set of statistics, so that a large cluster does not stall the
-    leader.
+    Yields to the event loop regularly, so that a large cluster does not stall the leader.
     """
     history = leader.call_history
     window_s = history.window_s(now)
@@ -93,9 +92,9 @@ def _failing_types(leader: Leader) -> defaultdict[int, set[str]]:
 def _add_worker(
     worker: KnownWorker, failing_types: set[str], totals: dict[str, _TypeTotals], now_utc: float
 ) -> list[InstanceView]:
-    """Add a worker's services and handlers to the per-type `totals`, and return a view of each instance.
+    """Add a worker's instances and tasks to `totals`, and return the instances without their statistics.
 
-    `failing_types` are the task types that keep failing on this worker. The views have no statistics yet.
+    `failing_types` are the task types that tripped a circuit breaker or are backing off on this worker.
     """
     active_tasks = worker.active_tasks
     open_calls = Counter(task.spec.type for task in active_tasks)

@@ -141,9 +141,9 @@ def _disk_count(scheduler: Scheduler, cluster: ClusterView) -> int:
 
 
 def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
-    """Return each user's running and waiting task counts for the live summary, largest cluster share first.
+    """Return each user's running and waiting task counts, largest cluster share first.
 
-    `running` is the number of busy slots in the cluster. Per-user running counts are estimates, because assigned tasks
+    `running` is the cluster's number of busy slots. Per-user running counts are estimates, because assigned tasks
     include prefetched ones.
     """
     policy = scheduler.registry.policy
@@ -166,10 +166,7 @@ def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
 
 
 def _unmaterialized_counts(scheduler: Scheduler) -> Counter[tuple[str, str, str]]:
-    """Count the array tasks that are waiting for a worker but have no row yet, by type, queue and owner.
-
-    Arrays with `max_concurrent` are left out.
-    """
+    """Count unmaterialized array tasks by type, queue and owner, except in arrays with `max_concurrent`."""
     counts = Counter[tuple[str, str, str]]()
     for _, array in scheduler.task_cache.array_counts.open_arrays():
         progress = scheduler.progress(array.id)

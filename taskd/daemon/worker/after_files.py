@@ -98,10 +98,7 @@ async def _open_archive(name: str, archives: ArchiveAccess, on_progress: OnProgr
 async def _search_snapshot(
     snapshot: SnapshotFilesView, archives: ArchiveAccess, on_progress: OnProgress
 ) -> SnapshotResults:
-    """Find an upstream task's result files in its snapshot, for a task that did not return them itself.
-
-    Reads the snapshot's index and matches the `fetch` patterns against it. Raises TooLarge if the index is too big.
-    """
+    """Find the files in an upstream task's snapshot that match its `fetch` patterns. Raises TooLarge."""
     with await _open_archive(snapshot.index, archives, on_progress) as index:
         if os.fstat(index.fileno()).st_size > SNAPSHOT_INDEX_BYTES_MAX:
             raise TooLarge(
@@ -134,11 +131,10 @@ def _check_total_size(joined: BinaryIO, extra_bytes: int, bytes_max: int) -> Non
 
 
 def _append_inline(lines: list[bytes], joined: BinaryIO) -> list[tuple[str, ResultFiles | SnapshotFilesView]]:
-    """Add dependencies' inline result files to the archive `joined`, and return the sources still to be added.
+    """Append array tasks' inline archives to `joined`: they need no download and can be numerous.
 
-    `lines` are the dependencies' results as JSON lines. Only the inline archives of array tasks are appended here,
-    because they need no download and can be numerous. For every other task, return its input directory name with its
-    result archive, or else the snapshot that may have its files.
+    `lines` are the dependencies' results as JSON. For every other task, return its input directory name with its result
+    archive, or else the snapshot that may have its files.
     """
     stored: list[tuple[str, ResultFiles | SnapshotFilesView]] = []
     try:

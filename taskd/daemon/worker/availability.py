@@ -100,7 +100,7 @@ class Availability:
         return "", ""
 
     async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
-        """Send the node a new offer whenever this worker's availability changes, until canceled."""
+        """Send the node a new offer whenever this worker's availability changes, until cancelled."""
         while True:
             await asyncio.sleep(CHECK_S)
             offered = (self._offered_code, self._offered_reason, self._offered_excuse_utc)
@@ -110,10 +110,9 @@ class Availability:
     async def set_pause(
         self, shell: Shell, offer: Callable[[], Offer], user: str, request: PauseRequest | None
     ) -> OwnWorker:
-        """Handle `taskd pause`: stop accepting tasks for the requested duration, or resume if `request` is None.
+        """Pause the worker for the requested duration, or resume it if `request` is None.
 
-        `offer` builds the worker's updated offer for the leader. The pause is saved so that it survives a restart.
-        Returns the worker's new status.
+        The pause is saved so that it survives a restart.
         """
         self._pause = _Pause(user, time.time() + request.duration) if request is not None else None
         node = shell.node

@@ -136,10 +136,10 @@ class ResumePlanner:
     async def _find_directory(
         self, checkpoint: Checkpoint, spec: TaskSpec
     ) -> tuple[UsedDirectoryView | None, LastUse | None]:
-        """Look for a directory on this worker that a `resume` task can continue in, by querying the supervisor.
+        """Query the supervisor for the task's directory on this worker. Raises Unavailable.
 
-        Returns its entry in the leader's list of directories (None if it is older or newer than those) and the record
-        of the attempt that last used it, or (None, None) if there is no directory. Raises Unavailable.
+        Returns its entry in the leader's list (None if it is older or newer than those) and its last use, or (None,
+        None) if there is no directory.
         """
         fences = [*(directory.fence for directory in checkpoint.directories), checkpoint.chain]
         query = UseQuery([DirectoryId(spec.owner, spec.origin, fence) for fence in fences])
@@ -209,10 +209,10 @@ def _has_space_for(snapshot: SnapshotView, last_use: LastUse | None) -> bool:
 def _no_fallback_reason(
     task_id: bytes, checkpoint: Checkpoint, directory: UsedDirectoryView | None, last_use: LastUse | None
 ) -> str:
-    """Return why a retry cannot resume from its fallback (an older snapshot), or "" if it can.
+    """Return why the fallback (an older snapshot) cannot be used, or "" if it can.
 
-    A fallback is used when the latest state may be corrupt. It abandons that state, so unless the user requested it,
-    the state must be on this worker, where it can be kept.
+    A fallback abandons the latest state, so unless the user requested it, that state must be on this worker, where it
+    can be kept.
     """
     assert checkpoint.fallback is not None
     if not _has_space_for(checkpoint.fallback, last_use):
@@ -225,9 +225,9 @@ def _no_fallback_reason(
 
 
 def _displaced_text(fence: str, *, is_local: bool = True) -> str:
-    """Tell the user how to fetch an earlier attempt's directory when the task resumes from a snapshot instead.
+    """Return a message on how to fetch the directory of attempt `fence`, which a snapshot is replacing.
 
-    `fence` is that attempt's fencing token, and `is_local` says whether its directory is on this worker.
+    `is_local` means that the directory is on this worker.
     """
     attempt_number = parse_fence_attempt_number(fence)
     command = (
@@ -262,10 +262,7 @@ def _from_beginning(checkpoint: Checkpoint, reason: str) -> OpenedPlan:
 
 
 def _describe_missing_changes(checkpoint: Checkpoint) -> str:
-    """Describe the work that is lost by resuming from the latest snapshot instead of the task's directory.
-
-    The text is a suffix for the message that says where the attempt resumed from. Empty if the snapshot is up to date.
-    """
+    """Describe the changes that the latest snapshot is missing, as a message suffix, or "" if there are none."""
     if any(directory.repaired for directory in checkpoint.directories):
         return ", without the changes of `taskd exec`, whose directory is not available"
     snapshot = checkpoint.snapshots[0]
@@ -280,10 +277,7 @@ def _describe_missing_changes(checkpoint: Checkpoint) -> str:
 
 
 async def _get_from_leader(path: str, owner: str, api: RequestHandler) -> bytes:
-    """GET a path under /v1/tasks/ from the leader, as the user `owner`, and return the response body.
-
-    A temporary error is raised as is. Any other error becomes NotFound.
-    """
+    """GET a path under /v1/tasks/ from the leader, as `owner`. Permanent errors become NotFound."""
     caller = Caller(owner, is_admin=False, may_change=False)
     response = await api(ApiRequest("GET", f"/v1/tasks/{path}", {}, caller))
     if response.status != 200:

@@ -106,9 +106,8 @@ class Devices:
     def apply_to(self, offer: Offer) -> Offer:
         """Return the offer with this worker's GPUs and other named devices added.
 
-        A GPU is excluded from new attempts while it is, for example, broken or in use outside taskd. The share of it
-        that attempts still use is draining, and stays in the capacity until they finish. The idle share is not offered,
-        and `Offer.excluded_gpus` counts only that share.
+        The share of excluded GPUs that attempts still use is draining, and stays in the capacity until they finish. The
+        idle share is not offered, and `Offer.excluded_gpus` counts only that share.
         """
         if not self._gpus.amount:
             return replace(offer, devices=self._other_devices)
@@ -152,10 +151,7 @@ class Devices:
         return self.gpu_start_failure(request) or request
 
     def gpu_start_failure(self, request: LaunchRequest) -> ErrorInfo | None:
-        """Return an error if the GPUs allocated to an attempt became unusable before it started, else None.
-
-        That can happen during a long input download. The error makes the leader requeue the attempt.
-        """
+        """Return the error that requeues an attempt if its GPUs became unusable while its inputs were downloading."""
         allocation = self.held.get(request.key)
         if allocation is None:
             return None

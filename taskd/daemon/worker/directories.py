@@ -31,10 +31,7 @@ class DirectoryQueryHandler:
         self._readers = FairShare(READERS_MAX, OWNER_READERS_MAX)
 
     async def handle(self, query: DirectoryQuery) -> bytes:
-        """Respond to the leader's query for the state or files of task directories on this worker.
-
-        Returns the msgpack-encoded response. Raises NotFound, Unavailable.
-        """
+        """Return the msgpack response to a query about task directories. Raises NotFound, Unavailable."""
         if problem := self._supervisor.problem():
             raise Unavailable(problem.text)
         timeout_s = FILES_S_MAX if isinstance(query, FileQuery) else STATES_S_MAX

@@ -84,10 +84,9 @@ class Evictor:
         return self._evictable.size_bytes
 
     async def reclaim_for_download(self, free_bytes: int) -> None:
-        """Evict stored files until the archive disk has `free_bytes` free for a download, if possible.
+        """Evict until the archive disk has `free_bytes` free, if possible. Raises OSError.
 
-        If results and snapshots that are still being uploaded would free the remainder, also waits for those uploads.
-        Raises OSError.
+        Also waits for running uploads of results and snapshots, if they would free the remainder.
         """
         while True:
             await self._request_archive_space(free_bytes)
@@ -102,7 +101,7 @@ class Evictor:
         await self._archive_requests.setdefault(DiskUsage(free_bytes), asyncio.Event()).wait()
 
     async def run(self, assigned: GetAssigned) -> None:
-        """Check the disks every CHECK_S and on request, evicting as needed, until canceled.
+        """Check the disks every CHECK_S and on request, evicting as needed, until cancelled.
 
         `assigned` returns the attempts that are running or queued on this worker.
         """
@@ -162,11 +161,10 @@ class Evictor:
             self._supervisor.send_space_response(FreeSpaceResponse(request.call, removable))
 
     def _archive_needs(self, requested: Sequence[DiskUsage], content: DiskContent) -> list[DiskUsage]:
-        """Return how much free space eviction must aim for to satisfy these requests for archive storage.
+        """Convert the free space requested for archives into eviction targets.
 
-        Eviction counts on the space of files that are being uploaded becoming free. That holds for a worker's archive
-        cache, but not if the uploads go to a scheduler's store on this disk, so their size is then added to each unmet
-        request.
+        Eviction assumes that running uploads will free their space. They do not if they go to a scheduler's store on
+        this disk, so their size is then added to each unmet request.
         """
         if self._files.access.is_cache:
             return list(requested)
@@ -177,10 +175,9 @@ class Evictor:
     async def _reclaim_space(
         self, assigned: GetAssigned, needs_on: Callable[[DiskContent], list[DiskUsage]]
     ) -> dict[int, DiskContent]:
-        """Delete stored files until no further eviction is needed or possible, and return what remains, by device.
+        """Evict until nothing more is needed or possible, and return what remains, by device. Raises OSError.
 
-        `assigned` returns the worker's current attempts, and `needs_on` the amounts of free space required on a disk.
-        Raises OSError.
+        `needs_on` returns the amounts of free space required on a disk.
         """
         tried: set[str] = set()  # A directory that cannot be removed must not block the others.
         while True:
@@ -199,8 +196,8 @@ class Evictor:
     ) -> tuple[list[StoredItem], str]:
         """Select the items to delete next from one disk, with a reason for the log.
 
-        Items over a size or count limit go first, then enough others to free the space in `needs`. If the listing is
-        incomplete (`is_complete` is false), only caches are evicted for space.
+        Items over a size or count limit go first. Unless the listing `is_complete`, only caches are evicted for
+        `needs`.
         """
         items = content.items
         if victims := select_surplus([item for item in items if item.kind == "output"], self._output_bytes_max):
@@ -214,10 +211,7 @@ class Evictor:
         return select_evictions(items, content.disk, needs, content.in_transit), "their space is needed"
 
     def _stays_full(self, disk: DiskState) -> bool:
-        """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S.
-
-        The caller then evicts files to restore the disk's minimum free space.
-        """
+        """Track how long a disk has been full, and return whether that is at least STAYS_FULL_S."""
         if not disk.is_full:
             self._full_since.pop(disk.device, None)
             return False
@@ -225,10 +219,7 @@ class Evictor:
         return now - self._full_since.setdefault(disk.device, now) >= STAYS_FULL_S
 
     async def _remove(self, device: int, items: list[StoredItem], reason: str) -> None:
-        """Delete the items chosen for eviction from the disk `device`, and log a total per kind with `reason`.
-
-        The supervisor deletes the task directories and caches, and this daemon the output and archives.
-        """
+        """Delete evicted items: directories and caches through the supervisor, output and archives directly."""
         self._supervisor.remove_stored(device, items)
         await asyncio.to_thread(self._output.remove, [item.name for item in items if item.kind == "output"])
         if archives := [item.name for item in items if item.kind == "archive"]:
@@ -248,11 +239,9 @@ class Evictor:
     # -- Listing -------------------------------------------------------------------------------------------------------
 
     async def _list_items(self, assigned: GetAssigned, excluded: Container[str]) -> tuple[dict[int, DiskContent], bool]:
-        """List the archives, output, directories and caches that this worker stores, by disk device.
+        """Return the stored items not named in `excluded`, by device, and whether the listing is complete.
 
-        Also returns whether the listing is complete: the supervisor's items are missing if it does not respond in time.
-        `assigned` returns the attempts whose files are in use, and items named in `excluded` are omitted. Raises
-        OSError.
+        The supervisor's items are missing if it does not respond in time. Raises OSError.
         """
         supervisor_disks: list[DiskContent] = []
         with contextlib.suppress(TimeoutError):
@@ -270,10 +259,7 @@ class Evictor:
         return disks, bool(supervisor_disks)
 
     def _list_daemon_items(self, archives_in_use: Container[str]) -> list[DiskContent]:
-        """List the archives and task output that the daemon stores, with their disks, as eviction candidates.
-
-        The supervisor lists the rest: task directories and the cache. Blocking. Raises OSError.
-        """
+        """List the eviction candidates that the daemon stores: archives and output. Blocking. Raises OSError."""
         archives = (
             self._cached_archives(archives_in_use) if self._files.access.is_cache else self._list_evictable_archives()
         )

@@ -41,11 +41,6 @@ class GpuMonitor:
         restart_handlers: Callable[[], Awaitable[None]],
         query_s_max: float = QUERY_S_MAX,
     ) -> None:
-        """Set up GPU polling through the supervisor.
-
-        `on_change` is called when GPUs or labels may have changed. `restart_handlers` is awaited when GPUs become
-        usable again, because running handlers may have cached a CUDA failure.
-        """
         self.inventory = GpuInventory(setting)
         self._devices = devices
         self._supervisor = supervisor
@@ -69,7 +64,7 @@ class GpuMonitor:
         await self._request_report(START_WAIT_S)
 
     async def run(self) -> None:
-        """Poll the GPUs until canceled."""
+        """Poll the GPUs until cancelled."""
         while True:
             await self.refresh()
             await asyncio.sleep(PERIOD_S)
@@ -99,11 +94,7 @@ class GpuMonitor:
                 await self._report_received.wait()
 
     def _on_report(self, report: GpusChecked) -> None:
-        """Update the GPU inventory and the offered devices from the supervisor's check, and log new problems.
-
-        If no GPU is usable, the handler processes are marked stale, so that they are restarted before the GPUs are
-        offered again.
-        """
+        """Update the inventory and the devices from the supervisor's report, and log new problems."""
         known_subjects = {problem.subject for problem in self.inventory.problems()}
         self.inventory.update(report)
         for problem in self.inventory.problems():
@@ -116,7 +107,7 @@ class GpuMonitor:
         self._on_change()
 
     def _update_devices(self) -> None:
-        """Tell the device allocator which GPUs tasks may use now.
+        """Tell `Devices` which GPUs tasks may use now.
 
         After a period without usable GPUs, all stay excluded until the handler processes have been restarted, because
         those may have cached a CUDA failure.

@@ -131,10 +131,10 @@ class WorkerHealth:
         self._requeue_held()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
-        """Check periodically whether this worker can run tasks, until canceled.
+        """Check periodically whether this worker can run tasks, until cancelled.
 
-        `on_change` is called whenever `unavailable_reason` changes. Attempts that failed to start are held until the
-        next check, and then requeued. While there is a problem, the checks demand more free resources, to prevent
+        `on_change` is called whenever `unavailable_reason` changes. Each check requeues the attempts that
+        `defer_start_failures` held. While there is a problem, the checks require more free resources, to prevent
         flapping.
         """
         with contextlib.closing(_CheckThread()) as thread:
@@ -162,10 +162,9 @@ class WorkerHealth:
     def _collect_problems(
         self, worker_check: _RepeatedCheck, supervisor_check: _RepeatedCheck, margin: int
     ) -> list[Problem]:
-        """Return the problems that prevent this worker from running tasks, without blocking.
+        """Combine the latest results of the two background checks with those of the non-blocking checks.
 
-        Combines the latest results of the two background checks with a few instant ones. `margin` multiplies the
-        resources that must be free; it is higher while there is a problem, to prevent flapping.
+        `margin` multiplies the resources that must be free.
         """
         found = list(worker_check.problems)
         if worker_check.is_running and worker_check.age_s > DISK_HANGS_S:
@@ -179,10 +178,9 @@ class WorkerHealth:
         return found + [problem for problem in supervisor_check.problems if problem.kind not in reported_kinds]
 
     def _update(self, found: list[Problem]) -> None:
-        """Apply the problems that a health check found, and log those that make this worker unavailable.
+        """Record the problems that a health check found, and log those that make this worker unavailable.
 
-        Those kinds (the keys of _SUMMARIES) clear only after not being seen for RECOVERY_S, to avoid flapping. Minor
-        problems are simply replaced.
+        Those clear only after not being seen for RECOVERY_S, to prevent flapping.
         """
         now = monotonic()
         self._minor_problems = [problem for problem in found if problem.kind not in _SUMMARIES]
@@ -200,11 +198,7 @@ class WorkerHealth:
                 del self._seen_at[key]
 
     def _requeue_held(self) -> None:
-        """Report the attempts that failed to start here and were held back, so that the leader requeues them.
-
-        `defer_start_failures` holds them until a health check has run, so that the leader does not send them straight
-        back.
-        """
+        """Report the attempts that `defer_start_failures` held for a health check, so the leader requeues them."""
         ended = [_as_requeued(attempt) for attempt in self._held_attempts]
         self._held_attempts = []
         if ended:
@@ -229,9 +223,9 @@ class _RepeatedCheck:
         return monotonic() - self._started_at
 
     def run(self, margin: int) -> asyncio.Future[list[Problem]]:
-        """Start the health check unless it is still running, and return the future of its problems.
+        """Start the check unless it is still running, and return its future.
 
-        `margin` multiplies the amount of each resource that must be free.
+        `margin` multiplies the resources that must be free.
         """
         if self._running is None:
             self._started_at = monotonic()
@@ -274,10 +268,7 @@ def _check_worker(directories: list[str], margin: int) -> list[Problem]:
 
 
 def _check_disks(directories: list[str], margin: int) -> Problem | None:
-    """Return the first disk problem found for these directories, checking each file system once.
-
-    `margin` multiplies the free space required. It is higher during recovery, to prevent flapping.
-    """
+    """Return the first disk problem, checking each file system once. `margin` scales the required free space."""
     devices = set()
     for directory in directories:
         try:

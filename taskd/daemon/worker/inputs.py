@@ -100,11 +100,7 @@ class InputFetcher:
         self._api.set_result(api)
 
     def start(self, requests: list[LaunchRequest]) -> None:
-        """Fetch each attempt's files, secrets and dependency results in the background, then start the attempt.
-
-        Attempts with the same owner and dependencies share one file of results, which is deleted once nothing
-        references its download.
-        """
+        """Fetch each attempt's files, secrets and dependency results in the background, then start the attempt."""
         for request in requests:
             # Attempts with the same arguments for `_fetch` share one download of the results.
             download_key = request.spec.owner, request.spec.after, request.spec.type == NOTIFY
@@ -225,7 +221,6 @@ class _FetchProgress:
     """Reports an attempt's download progress once a second, until closed."""
 
     def __init__(self, key: AttemptKey, on_progress: OnProgress) -> None:
-        """Start reporting an attempt's download progress periodically. `subject` says what is being downloaded."""
         self.subject = "its files"
         self.results_path = ""  # a file of results that may still grow
         self._key = key
@@ -271,9 +266,9 @@ def _unlink(path: str) -> None:
 
 
 async def _write_body(response: ApiResponse, file: BinaryIO) -> None:
-    """Append a response with dependency results to `file`. Raises TooLarge if the file exceeds BYTES_MAX.
+    """Append a response's body to `file`. Raises TooLarge if the file exceeds BYTES_MAX.
 
-    An error response raises its own error if it is transient (429, 503), and NotFound otherwise.
+    A transient error response is raised as is, and any other as NotFound.
     """
     if response.status != 200:
         error = error_from_response(response)

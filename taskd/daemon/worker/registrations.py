@@ -59,10 +59,9 @@ class Registrations:
     def configure(
         self, configured: Mapping[str, ServiceDeclaration], restricted_users: RestrictedUsers, slots: int
     ) -> None:
-        """Apply the worker's settings at startup or on reload, and merge them with the registered services.
+        """Apply the settings at startup and on each reload.
 
-        `configured` holds the services from [worker.services], which take precedence. If the registrations file could
-        not be loaded earlier, it is tried again.
+        `configured` holds the services from [worker.services], which take precedence over registrations.
         """
         self._configured = configured
         self._restricted_users = restricted_users
@@ -148,11 +147,7 @@ class Registrations:
         return DeregisteredService(name, self._node_name, is_removed)
 
     async def _add(self, name: str, registration: _Registration) -> ServiceInstance:
-        """Validate and persist a service registration on this worker, and return the service's instance.
-
-        Repeating an unchanged registration is a no-op. Raises Conflict if it was stored but is suspended, because the
-        settings or handlers changed concurrently.
-        """
+        """Validate and persist a registration, and return the service's instance. Idempotent."""
         async with self._lock:
             self._check_owner(name, registration.owner)
             others = {
@@ -194,10 +189,7 @@ class Registrations:
         return {other: registration for other, registration in self._registered.items() if other != name}
 
     def _check_owner(self, name: str, owner: str) -> None:
-        """Raise Forbidden if another user registered the service `name`.
-
-        An empty `owner` stands for an administrator, who may change any registration.
-        """
+        """Raise Forbidden if another user registered `name`, unless `owner` is empty (an administrator)."""
         registration = self._registered.get(name)
         if owner and registration is not None and registration.owner != owner:
             raise Forbidden(
@@ -225,7 +217,7 @@ class Registrations:
                 raise Conflict(f"on this worker, the type {type!r} belongs to {type_providers[type]}", field="types")
 
     def _apply(self) -> None:
-        """Recompute which HTTP services this worker serves: those in its settings, plus those registered by API.
+        """Activate the configured services and all usable registrations.
 
         A registration is suspended, not deleted, if it conflicts with another service or a handler, or if its owner
         lost permission.
@@ -267,7 +259,7 @@ class Registrations:
             self._load_error = ""
 
     async def _store(self, registered: dict[str, _Registration]) -> None:
-        """Replace this worker's registered HTTP services with `registered`: persist them, then apply them.
+        """Replace all registrations: persist them, then apply them.
 
         Raises Conflict if there are too many, and Unavailable if the file cannot be read or written.
         """

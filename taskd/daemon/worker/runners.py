@@ -263,7 +263,7 @@ class WorkerRunners:
         self.health.stop_holding()
 
     async def watch_health(self) -> None:
-        """Mark this worker unavailable and requeue unstarted attempts while it cannot run tasks, until canceled."""
+        """Mark this worker unavailable and requeue unstarted attempts while it cannot run tasks, until cancelled."""
 
         def on_change() -> None:
             """Send the new offer, then requeue unstarted attempts if unavailable, or else retry the handlers."""

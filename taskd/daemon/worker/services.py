@@ -50,7 +50,6 @@ class ServiceInstance:
     """One service at one URL. Times are monotonic."""
 
     def __init__(self, name: str, declaration: ServiceDeclaration) -> None:
-        """Track the health and open calls of one HTTP service on this worker. It is down until a check connects."""
         self.name = name
         self.declaration = declaration  # may be replaced by one with the same URL
         self.display_url = redact_http_url(declaration.url)[:SHOWN_URL_CHARS_MAX]
@@ -85,10 +84,7 @@ class ServiceInstance:
 
     @property
     def has_problem(self) -> bool:
-        """Whether to report the service as unhealthy, because its connection check or a recent call failed.
-
-        Connection errors do not count during its startup grace period.
-        """
+        """Whether a recent call failed, or the last connection check did and the startup grace period is over."""
         if self.connect_error:
             return monotonic() >= self.starting_until
         is_recent = monotonic() < self.failed_at + FAILED_CALL_S
@@ -115,10 +111,7 @@ class ServiceInstance:
             self.starting_until = 0.0
 
     def on_called(self, result: CallResult, started_at: float) -> None:
-        """Update the service's health from the result of a call.
-
-        A response clears the last call error. If the service was unavailable, a connection check is due immediately.
-        """
+        """Update the service's health from a call. If it was unavailable, a connection check is due immediately."""
         if started_at < self.failed_at:
             return  # The call started before the last failure, so its result is stale.
         if result.is_unavailable and result.error is not None:
@@ -154,10 +147,9 @@ class Services:
         return type in self._by_type
 
     def set_declarations(self, declarations: Mapping[str, ServiceDeclaration]) -> None:
-        """Replace the set of HTTP services that this worker forwards calls to.
+        """Replace all services. One whose URL is unchanged keeps its state.
 
-        A service whose URL is unchanged keeps its state. One that was removed or moved drains its open calls, and a new
-        URL receives calls after its first connection check.
+        A removed or moved service drains its open calls, and a new URL receives calls after its first connection check.
         """
         old = self.instances
         self.instances = {}
@@ -186,10 +178,9 @@ class Services:
             await asyncio.wait(checks, timeout=CHECK_WAIT_S)
 
     async def recheck(self, instance: ServiceInstance) -> None:
-        """Test the connection to an HTTP service that has just registered, and clear its recorded failures.
+        """Check the connection to a service that has just registered, and clear its call error.
 
-        Waits up to CHECK_WAIT_S for the result, so that the registration response can report whether the service is
-        reachable.
+        Waits up to CHECK_WAIT_S, so that the registration response can report whether the service is reachable.
         """
         if not instance.connect_error:  # Repeated registrations must not hide an outage.
             instance.starting_until = monotonic() + STARTUP_GRACE_S
@@ -204,7 +195,7 @@ class Services:
                     await asyncio.wait([instance.check])
 
     async def watch(self) -> None:
-        """Check the services periodically until canceled."""
+        """Check the services periodically until cancelled."""
         while True:
             await asyncio.sleep(TICK_S if self.instances else CHECK_S)
             self._start_checks()
@@ -212,7 +203,7 @@ class Services:
                 self._update()
 
     def _start_checks(self) -> None:
-        """Start checking whether the services that need it accept connections, in one thread per address."""
+        """Start the connection checks that are due, in one thread per address."""
         due: dict[_Address, list[ServiceInstance]] = {}
         for instance in self.instances.values():
             if instance.needs_check:
@@ -224,10 +215,7 @@ class Services:
                 instance.check = check
 
     def _on_checked(self, instances: list[ServiceInstance], check: asyncio.Future[str]) -> None:
-        """Apply a connection check to the service instances at one address, and update the offer if any changed.
-
-        The result of `check` is the connection error, or "" on success.
-        """
+        """Apply a connection check's result (an error, or "" on success) to the instances at one address."""
         has_changed = False
         for instance in instances:
             instance.check = None
@@ -308,7 +296,7 @@ class Services:
         return result
 
     def _finish_call(self, instance: ServiceInstance) -> None:
-        """Record that an HTTP call to a service finished, and complete the service's drain if it was the last."""
+        """Count a call as closed. If it was the last call of a withdrawn instance, mark the instance as drained."""
         instance.open_calls -= 1
         if instance.drained is not None and not instance.open_calls:
             instance.drained.set()

@@ -103,7 +103,7 @@ class Software:
         self._update()
 
     async def watch(self, on_change: Callable[[], None]) -> None:
-        """Recheck periodically until canceled. `on_change` is called whenever `labels` changes."""
+        """Recheck periodically until cancelled. `on_change` is called whenever `labels` changes."""
         while True:
             await asyncio.sleep(CHECK_S)
             previous_labels = self.labels
@@ -129,11 +129,9 @@ class Software:
                 log("warning", "software is not offered", name=name, reason=installation.result.unusable_reason)
 
     def apply_to(self, request: LaunchRequest) -> LaunchRequest | ErrorInfo:
-        """Rewrite a launch request to run in the named software ([worker.software]) that the task asked for.
+        """Rewrite a launch request to run in its requested software ([worker.software]), or return why it cannot.
 
-        A virtual or conda environment is prepended to PATH, and a wrapper command to argv. Afterwards `spec.software`
-        is either an environment directory, which the shim checks, or empty. Returns an error if the software cannot be
-        used.
+        Afterwards `spec.software` is either an environment directory, which the shim checks, or empty.
         """
         spec = request.spec
         if not spec.software:
@@ -175,10 +173,9 @@ def _inspect(definition: SoftwareDefinition, path: str) -> _CheckResult:
 
 
 def _needed_paths(definition: SoftwareDefinition, path: str) -> list[str]:
-    """Return the paths that must exist for a [worker.software] entry to be usable.
+    """Return the paths that must exist: an environment's `bin`, or a command's program and container images.
 
-    These are an environment's `bin`, or a wrapper command's program and container images. `path` is the $PATH to
-    search.
+    `path` is the PATH to search.
     """
     if isinstance(definition, str):
         return [f"{definition}/bin"]

@@ -73,10 +73,10 @@ class TaskArchives:
         return [opened[index] for index in range(len(names))]
 
     async def _open(self, name: str, spec: TaskSpec, on_progress: OnProgress) -> int:
-        """Open an archive that a task needs and return its file descriptor, verifying its digest if necessary.
+        """Open an archive and return its file descriptor.
 
-        Normally the shim verifies what it unpacks. The worker does so here if the archive is suspected to be corrupt,
-        or if it holds the files of a Python function task, which no shim reads, and was not verified recently.
+        Normally the shim verifies what it unpacks. The worker verifies an archive here if it may be corrupt, or if it
+        holds a function task's files, which no shim reads, and was not verified recently.
         """
         self._verified_at = {known: at for known, at in self._verified_at.items() if monotonic() - at < VERIFY_S}
         is_for_functions = spec.type == "python" and spec.files is not None and name in spec.files.send
@@ -95,7 +95,7 @@ class TaskArchives:
                 self._prefetch_queue.put_nowait(name)
 
     async def run_prefetcher(self) -> None:
-        """Prefetch queued archives until canceled. Errors are ignored, because the task retries and reports them."""
+        """Prefetch queued archives until cancelled. Errors are ignored, because the task retries and reports them."""
         while True:
             name = await self._prefetch_queue.get()
             self._expire_prefetches()
@@ -119,8 +119,7 @@ class TaskArchives:
     def on_ended(self, attempts: Iterable[AttemptEnded]) -> None:
         """Release the input archives of finished attempts.
 
-        If an attempt failed to start with a machine error, its archives may be corrupt, so they are marked for
-        verification before their next use.
+        After a machine error at start they may be corrupt, so they are verified before their next use.
         """
         if not self._opened:
             return

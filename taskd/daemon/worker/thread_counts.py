@@ -21,10 +21,7 @@ THREAD_VARIABLES = (
 
 
 def with_thread_counts(request: LaunchRequest) -> LaunchRequest:
-    """Set OMP_NUM_THREADS and similar variables, so that numerical libraries use only the task's CPUs.
-
-    They would otherwise start a thread for each CPU of the machine. Variables that the task sets itself are kept.
-    """
+    """Set THREAD_VARIABLES to the attempt's requested CPU count. Variables that the task sets itself are kept."""
     spec = request.spec
     if "cpus" not in spec.resources or spec.type not in ("command", "python"):
         return request

@@ -66,11 +66,7 @@ class UnpackedData:
         self._archives_to_keep.update(name for name in names if not self._files.access.stored_bytes(name))
 
     async def remove_unpacked_archives(self) -> None:
-        """Delete `--data` archives from the cache once they are unpacked, so that the data is stored only once.
-
-        An attempt's archives are deleted together, when the supervisor reports all of them as unpacked. Runs until
-        canceled.
-        """
+        """Delete each attempt's `--data` archives from the cache once all of them are unpacked, until cancelled."""
         while await self._has_work.wait():
             await asyncio.sleep(CHECK_S)
             for parts in {*self._unpacking.values(), *self._awaiting_last_check}:

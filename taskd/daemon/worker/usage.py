@@ -33,7 +33,7 @@ class UsageMeter:
         self._all_ticks = 0
 
     async def run(self, report: Callable[[Usage], None]) -> None:
-        """Call `report` on each large change and every REFRESH_S, until canceled."""
+        """Call `report` on each large change and every REFRESH_S, until cancelled."""
         clock = asyncio.get_running_loop().time
         self._measure_cpus()
         await asyncio.sleep(FIRST_REPORT_DELAY_S)

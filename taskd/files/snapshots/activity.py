@@ -23,10 +23,7 @@ QUIET_QUANTILE = 0.25  # Initially, only this fraction of samples counts as quie
 
 
 def measure_activity(root: str, open_inodes: Collection[int]) -> int:
-    """Score how actively a directory is being written, to guess whether a program is saving a checkpoint.
-
-    Files add to the score if they changed recently or are in `open_inodes` (open for writing). Raises OSError.
-    """
+    """Score how actively a directory is being written. `open_inodes` are open for writing. Raises OSError."""
     activity = 0
     now_ns = time.time_ns()
     for _, status in walk(os.fsencode(root)):

@@ -102,10 +102,9 @@ class DirectoryCapture:
                     self._spool_file(name, status.st_size, store, start=previous.size - previous.size % CHUNK_BYTES)
 
     def capture(self, overflow: SnapshotStore | None = None) -> None:
-        """Take a snapshot: read the files that may have changed, and update the index to match the directory.
+        """Update the index to the directory's current state, and spool the new chunks for `store` to upload.
 
-        No process may modify the directory meanwhile. The data is buffered in a local spool file, which `store` uploads
-        later.
+        No process may modify the directory meanwhile.
 
         Args:
             overflow: Receives chunks if the spool fills up. If None, the network is not used.
@@ -255,8 +254,8 @@ class DirectoryCapture:
 
 
 def _may_be_unmodified(sent: InputFileRecord, status: os.stat_result) -> bool:
-    """Whether a file's type and mtime are still those it was sent with, so comparing contents is worthwhile.
+    """Whether an input file still has the mtime it was installed with, so comparing contents is worthwhile.
 
-    A file that the task has hard-linked counts as modified.
+    Only regular files qualify. One that the task has hard-linked counts as modified.
     """
     return stat.S_ISREG(sent.mode) and sent.matches_mtime(status) and status.st_nlink == 1

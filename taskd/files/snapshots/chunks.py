@@ -80,10 +80,9 @@ class ChunkSet:
     # -- The spool -----------------------------------------------------------------------------------------------------
 
     def add(self, digest: bytes, data: bytes, name: bytes, file_bytes: int) -> None:
-        """Append a snapshot chunk to the local spool file for later upload, unless it is a duplicate.
+        """Spool a chunk for later upload, unless it is a duplicate. Raises SpoolFull.
 
-        `name` and `file_bytes` describe the file that it came from: a large file's chunks are uploaded in their own
-        packs. Raises SpoolFull.
+        `name` and `file_bytes` describe its file, because a large file may get a dedicated pack.
         """
         if digest in self._known_digests:
             return
@@ -100,9 +99,9 @@ class ChunkSet:
         self._known_digests.add(digest)
 
     def _require_space(self, size_bytes: int) -> None:
-        """Raise SpoolFull unless the spool, the local file that buffers snapshot chunks, may grow to this size.
+        """Raise SpoolFull if a spool of this size would use more than a quarter of the available disk space.
 
-        It may use a quarter of the available disk space. The disk is measured about once per CHUNK_BYTES.
+        The disk is measured about once per CHUNK_BYTES.
         """
         if size_bytes <= self._allowed_bytes:
             return
@@ -123,7 +122,7 @@ class ChunkSet:
         return self._spool_bytes > 0 and self._free_bytes() < FREE_PER_SPOOLED_MIN * self._spool_bytes
 
     def drop_spool(self) -> None:
-        """Delete the local file that buffers snapshot chunks for upload, and forget its chunks. Never raises."""
+        """Discard the spooled chunks and free their disk space. Never raises."""
         if self._spool is not None:
             os.close(self._spool)
             with contextlib.suppress(OSError):
@@ -137,7 +136,7 @@ class ChunkSet:
     # -- Packs ---------------------------------------------------------------------------------------------------------
 
     def store_spool(self, store: SnapshotStore, *, in_groups: bool = True) -> None:
-        """Upload the snapshot's locally buffered file chunks to the file store, bundled into archives (packs).
+        """Upload all spooled chunks to the file store as new packs.
 
         With `in_groups`, each of the largest files gets a dedicated pack and the chunks of discarded packs share
         another, so that chunks that become obsolete together are packed together. All other chunks go into one shared
@@ -176,10 +175,7 @@ class ChunkSet:
         self._unreferenced_packs.add(name)
 
     def keep_only(self, needed: Collection[bytes]) -> None:
-        """Forget the snapshot chunks whose digests are not in `needed`, because no file references them anymore.
-
-        A pack, which is an uploaded archive of chunks, is forgotten along with its last chunk.
-        """
+        """Drop the chunks whose digests are not in `needed`, and any packs that become empty."""
         for chunks in (*self._spooled_chunks.values(), *(pack.chunks for pack in self.packs.values())):
             for digest in [digest for digest in chunks if digest not in needed]:
                 del chunks[digest]
@@ -187,10 +183,9 @@ class ChunkSet:
         self._rebuild_known()
 
     def discard_stale_packs(self, store: SnapshotStore) -> None:
-        """Before a snapshot, stop using the uploaded chunk packs that the store has lost or that need compacting.
+        """Discard the packs that the store has lost or that need compacting (see `packs_to_merge`).
 
-        Packs are compacted if they are mostly unused, or small and too numerous (see `packs_to_merge`). The next
-        snapshot rereads their chunks from the directory and puts them in a new pack.
+        The next snapshot rereads their chunks from the directory and puts them in a new pack.
         """
         lost = {name for name in self.packs if not store.has(name)}
         for name in lost | packs_to_merge(self.packs):
@@ -210,11 +205,10 @@ class ChunkSet:
 
 
 def packs_to_merge(packs: dict[str, Pack]) -> set[str]:
-    """Select the snapshot packs (uploaded archives of file chunks) to compact into a new one.
+    """Select the packs to compact: those that are mostly unused, plus the smallest if there are too many.
 
-    These are the mostly unused ones, plus the smallest if there are too many. As in `git repack --geometric`, a pack is
-    merged once the smaller packs add up to its size. Each byte is therefore uploaded only a few times, however long the
-    task runs.
+    As in `git repack --geometric`, a pack is merged once the smaller packs add up to its size. Each byte is therefore
+    uploaded only a few times, however long the task runs.
     """
     used = {name: pack.used_bytes for name, pack in packs.items()}
     wasteful = {name for name, pack in packs.items() if pack.size - used[name] > max(used[name], CHUNK_BYTES // 32)}

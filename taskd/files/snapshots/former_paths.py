@@ -28,10 +28,6 @@ class FormerPaths:
     """
 
     def __init__(self, sandbox_root: str, former_roots: Iterable[bytes]) -> None:
-        """List the paths that a `resume` task's directory had on other workers, for `link` to symlink to this one.
-
-        `former_roots` are untrusted, so only those from the same retry chain are used.
-        """
         self._work = f"{sandbox_root}/{WORK}"
         self.paths = [
             f"{other_root}/{WORK}"
@@ -47,10 +43,9 @@ class FormerPaths:
         return next(filter(_is_in_use, self.paths), "")
 
     def link(self) -> None:
-        """Symlink the paths that a resumed task's directory had earlier to its current location, best effort.
+        """Symlink each former path to the directory's current location, best effort.
 
-        Checkpoints may contain those absolute paths. An earlier attempt's directory that occupies one of them is
-        renamed until `remove` is called.
+        An earlier attempt's directory that occupies one of them is renamed until `remove` is called.
         """
         with contextlib.suppress(OSError):  # Not all file systems can lock a directory.
             self._lock = os.open(os.path.dirname(self._work), os.O_RDONLY | os.O_DIRECTORY)
@@ -67,11 +62,10 @@ class FormerPaths:
         return os.path.realpath(path) == os.path.realpath(self._work)
 
     def find_unsafe_path(self) -> str:
-        """Return a former path of the task's directory that could lead to the wrong files, or "" if there is none.
+        """Return a path through which the program could reach files that are not its own, or "" if there is none.
 
-        A resumed program may use absolute paths from an earlier attempt, so each is symlinked to the current directory;
-        deleted symlinks are recreated here. A path is unsafe if it resolves elsewhere, or is an ancestor directory that
-        any user could have created.
+        This is either a former path that resolves elsewhere, or an ancestor directory that any user could have created.
+        Deleted symlinks are recreated.
         """
         for path in self.paths:
             if not os.path.lexists(path):

@@ -38,10 +38,6 @@ class InputFileOverlay:
     """
 
     def __init__(self, sandbox_root: str, unpacked: str, history: DirectoryHistory, on_progress: OnBytes) -> None:
-        """Scan the input files in `unpacked`, to overlay them later on the directory left by earlier attempts.
-
-        `history` records what was sent to those attempts.
-        """
         self.updated: list[bytes] = []  # files that `overlay` added, replaced or removed
         self.skipped: list[bytes] = []  # new or changed files that `overlay` did not apply
         self._sandbox_root = os.fsencode(os.path.realpath(sandbox_root))
@@ -58,10 +54,9 @@ class InputFileOverlay:
         }
 
     def restore(self, name: bytes) -> None:
-        """While restoring a snapshot, recreate an input file from this attempt's inputs.
+        """Recreate an unmodified input file, whose content snapshots omit, from this attempt's inputs.
 
-        Snapshots omit the content of input files that the task did not modify. If the user has since changed or removed
-        the file, it stays empty until `overlay` runs.
+        If the user has since changed or removed the file, it stays empty until `overlay` runs.
         """
         os.close(os.open(self._sandbox_path(name), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
         if self._is_same_as_before(name) and stat.S_ISREG(self._files[name].mode):
@@ -69,10 +64,7 @@ class InputFileOverlay:
         self._moved_names.add(name)
 
     def move_all(self) -> None:
-        """Move all input files into an empty sandbox root, for an attempt that has no earlier state to resume from.
-
-        Their mtimes are preserved, and they are recorded as sent, so that later attempts can tell what has changed.
-        """
+        """Move all input files into an empty sandbox root, preserving their mtimes, and record them as sent."""
         for basename in os.listdir(self._unpack_directory):
             os.rename(self._unpacked_path(basename), self._sandbox_path(basename))
         self._history.sent.update(self._files)
@@ -101,10 +93,9 @@ class InputFileOverlay:
             self._install(name, now_ns)
 
     def _remove_outdated(self) -> set[bytes]:
-        """Delete the input files of earlier attempts that the user has since changed or stopped sending.
+        """Drop from the history the input files that the user has since changed or stopped sending.
 
-        Files that the task has modified are kept, but all of them are dropped from the history of sent files. Returns
-        the deleted names.
+        Deletes and returns those that the task has not modified.
         """
         previously_sent = self._history.sent
         outdated = [name for name in previously_sent if not self._is_same_as_before(name)]
@@ -116,11 +107,10 @@ class InputFileOverlay:
         return removed
 
     def _accept_new(self, name: bytes, outputs: _OutputDirectories, is_result: IsResult) -> bool:
-        """Return whether to add a newly sent file or empty directory to the directory of a resumed task.
+        """Decide whether to add an input file or empty directory that replaces no earlier version.
 
-        It is skipped if a fetch wrote it, if it was declined before, or if it would land on or among the task's own
-        output, where it could be mistaken for a newer checkpoint. A declined file is recorded, so that it stays
-        excluded.
+        A file is skipped if a fetch wrote it, if it was declined before, or if it would land on or among the task's
+        output.
         """
         sent = self._files[name]
         if self._fetched_list.get(name):
@@ -134,10 +124,9 @@ class InputFileOverlay:
         return True
 
     def _decline(self, name: bytes) -> None:
-        """Skip an input file that the user sent, leaving the resumed task's directory as it is.
+        """Record that an input file was not applied, so it stays excluded even if the task deletes its version.
 
-        The decision is recorded, so that later attempts skip the same file even if the task deletes its own version.
-        The file is listed in `skipped` unless the directory already has identical content.
+        It is listed in `skipped` unless the directory already has identical content.
         """
         self._history.declined[name] = self._files[name]
         if not self._has_content(name, self._files[name]):
@@ -166,10 +155,9 @@ class InputFileOverlay:
         )
 
     def _remove_if_unmodified(self, name: bytes) -> bool:
-        """Remove an input file that was sent to an earlier attempt, unless the task modified it.
+        """Remove an earlier attempt's input file unless the task modified it. Return whether it was removed.
 
-        This makes way for the user's newer inputs. A directory is removed only if it is empty apart from Python's
-        bytecode cache. Returns whether the file was removed.
+        A directory is removed only if it is empty apart from Python's bytecode cache.
         """
         previous = self._history.sent[name]
         path = self._sandbox_path(name)
@@ -183,10 +171,9 @@ class InputFileOverlay:
         return not os.path.lexists(path)
 
     def _install(self, name: bytes, now_ns: int) -> None:
-        """Move an input file into the resumed task's directory, and record it in the history of sent files.
+        """Move an input file into place with the mtime `now_ns`, and record it as sent.
 
-        It is skipped if the task replaced one of its parent directories with a file or symlink. Its mtime becomes
-        `now_ns`.
+        It is declined if the task replaced one of its parent directories with a file or symlink.
         """
         sent = self._files[name]
         path = self._sandbox_path(name)
@@ -257,7 +244,6 @@ class _OutputDirectories:
     def would_receive(self, name: bytes) -> bool:
         """Whether a new input file at `name` would land in a subdirectory where the task has created files.
 
-        Such a file is skipped: it probably comes from a local test run, and could be mistaken for a newer checkpoint.
         The task's working directory and its ancestors do not count.
         """
         directory = os.path.dirname(name)
@@ -269,7 +255,7 @@ class _OutputDirectories:
     def _scan_for_output(self, directory: bytes) -> bool:
         """Whether the task created a file in this directory, or under a subdirectory that it created there.
 
-        New input files are kept out of such a directory. One that cannot be read counts as having output.
+        An unreadable directory counts as having output.
         """
         try:
             with os.scandir(self._sandbox_root + b"/" + directory) as scanner:

@@ -75,11 +75,7 @@ class SnapshotResults:
         return {name: self._index.packs[name].size for name in self._chunks_by_pack}
 
     def write_skeleton(self, archive: BinaryIO) -> None:
-        """Write the result archive's tar headers to an empty file, leaving zeros in place of all content.
-
-        A snapshot's file contents are spread over several stored archives (packs). `fill` then copies them in, one pack
-        at a time.
-        """
+        """Write the result archive's tar headers to an empty file, leaving gaps for `fill` to copy content into."""
         for member in self.members:
             archive.write(tar.encode(member))
             if member.is_file:
@@ -88,10 +84,7 @@ class SnapshotResults:
         archive.seek(0)
 
     def _reserve(self, node: TreeNode, archive: BinaryIO) -> None:
-        """Leave a gap in the tar archive for a file's content, and record where each of its chunks belongs.
-
-        The content is stored in chunks across the snapshot's packs, so `fill` writes it later, one pack at a time.
-        """
+        """Leave a gap in the archive for a file's content, and record where `fill` must write each of its chunks."""
         start = archive.tell()
         for offset, pack, chunk in self._index.locate_chunks(node):
             if chunk.size > node.size - offset or not re.fullmatch(ARCHIVE_NAME_PATTERN, pack):
@@ -100,10 +93,9 @@ class SnapshotResults:
         archive.seek(start + node.size + len(tar.padding(node.size)))
 
     def fill(self, archive: BinaryIO, name: str, pack: BinaryIO) -> None:
-        """Copy file contents from the snapshot's pack `name` into the gaps that `write_skeleton` left in `archive`.
+        """Copy the chunks of pack `name` into the gaps that `write_skeleton` left, then rewind `archive`.
 
-        A pack is a stored sequence of file chunks. Call this once for each of `packs`. The archive is rewound
-        afterward.
+        Call this once for each of `packs`.
         """
         for archive_offset, chunk in self._chunks_by_pack[name]:
             pack.seek(chunk.offset)
@@ -122,10 +114,7 @@ class _SnapshotTree:
     """
 
     def __init__(self, index: SnapshotIndex) -> None:
-        """Index a snapshot's entries by path and parent directory, so that it can be searched like a file system.
-
-        Lookups are limited, because a few directory symlinks can produce billions of paths.
-        """
+        """Index the entries by path. Lookups are limited: a few directory symlinks can yield billions of paths."""
         self.nodes = {_tree_path(name): node for name, node in index.nodes.items()}
         self._history = index.history
         self._basenames: defaultdict[str, list[str]] = defaultdict(list)
@@ -136,10 +125,7 @@ class _SnapshotTree:
         self._lookups_remaining = LOOKUPS_MIN + LOOKUPS_PER_NODE * len(self.nodes)
 
     def sent(self) -> InputTree:
-        """Return the task's inputs, so that the search for result files can tell them from its outputs.
-
-        These are the symlinks that the user sent, and the input files and directories that the task left unchanged.
-        """
+        """Return the symlinks that the user sent, and the input files and directories that are unchanged."""
         states = {}
         links = {}
         for name, sent in self._history.sent.items():

@@ -43,10 +43,7 @@ def walk(root: bytes, *, with_caches: bool = False) -> Iterator[tuple[bytes, os.
 
 
 def tree_checksum(root: bytes) -> int:
-    """Return a checksum of a directory tree's metadata, to detect changes without reading any file.
-
-    It includes all metadata that a snapshot covers, except directory timestamps.
-    """
+    """Checksum all metadata that a snapshot covers, except directory timestamps, to detect changes cheaply."""
     checksum = 0
     for name, status in walk(root):
         checksum += hash((name, status.st_mode if stat.S_ISDIR(status.st_mode) else file_state(status)))
@@ -96,10 +93,7 @@ def _next_data_offset(descriptor: int, offset: int) -> int:
 
 
 def content_signature(path: bytes, status: os.stat_result, on_progress: OnBytes) -> bytes:
-    """Return a value that identifies a file's content, to tell whether it has changed.
-
-    That is a symlink's target, a regular file's concatenated chunk digests, or b"" for anything else.
-    """
+    """Return a symlink's target, a regular file's concatenated chunk digests, or b"" for anything else."""
     if stat.S_ISLNK(status.st_mode):
         return os.readlink(path)
     digests = []

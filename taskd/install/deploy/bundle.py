@@ -65,7 +65,7 @@ def _running_python(architecture: str) -> Path | None:
 
 
 def _download_python(directory: Path, architecture: str) -> Path:
-    """Download a standalone Python for a target machine's architecture with uv, and return its directory."""
+    """Download a standalone Python for `architecture` with uv, and return its directory."""
     _run_uv(
         [
             "python",

@@ -49,9 +49,9 @@ class Fleet:
     """
 
     def __init__(self, console: Console, control_directory: Path) -> None:
-        """Start an operation on several machines with only the local one, prompting for sudo's password if needed.
+        """Survey the local machine, prompting for its sudo password if needed.
 
-        `control_directory` holds the SSH control sockets of the remote machines.
+        `control_directory` holds the SSH control sockets.
         """
         self.console = console
         self.machines: list[ManagedMachine] = []
@@ -145,7 +145,7 @@ class Fleet:
 
 @contextmanager
 def open_fleet(console: Console) -> Iterator[Fleet]:
-    """Yield a Fleet, which runs commands on this machine and over ssh, and close its connections on exit.
+    """Yield a Fleet whose ssh connections are closed on exit.
 
     Raises MachineFailed if this machine's service needs sudo and sudo is not available.
     """

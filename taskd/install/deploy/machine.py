@@ -43,10 +43,10 @@ class ManagedMachine:
     """
 
     def __init__(self, shell: MachineShell, *, avoids_sudo: bool = False, added_scope: Scope | None = None) -> None:
-        """Inspect the machine, and determine its service scope (system or user) and the command that starts taskd.
+        """Survey the machine, and determine its service scope and the command that starts taskd.
 
-        An existing service keeps its scope. A new one is system-wide if sudo may be used. `added_scope` is the scope in
-        our inventory, if the machine is listed; a different reported scope raises MachineFailed.
+        An existing service keeps its scope. `added_scope` is the scope in our inventory, if any; a different reported
+        scope raises MachineFailed.
         """
         self.shell = shell
         self.facts = facts = collect_facts(shell)
@@ -134,9 +134,9 @@ class ManagedMachine:
             self.check_disk_space(program)
 
     def bundle_for(self, program: Program) -> str:
-        """Return the architecture of the bundle (a Python plus wheels) needed to install `program` on this machine.
+        """Return the architecture of the bundle (a Python plus wheels) that the machine needs, or "" if none.
 
-        Returns "" if none is needed, for example because taskd is already installed there. Raises MachineFailed.
+        Raises MachineFailed.
         """
         return (
             ""

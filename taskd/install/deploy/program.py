@@ -126,10 +126,9 @@ class Program:
         return bundle.SIZE_BYTES if architecture else sum(path.stat().st_size for path in self._files.values())
 
     def unpack_script(self, programs: str, python: str, *, is_bundle: bool = False) -> str:
-        """Return a shell script that installs taskd under the directory `programs`, from an archive on its stdin.
+        """Return a shell script that installs taskd under `programs` from an archive on its stdin.
 
-        `python` is the machine's interpreter, for the virtual environment. It is unused for a self-contained
-        executable, and with `is_bundle`, where the archive includes a Python.
+        `python` is the machine's interpreter. A bundle or a self-contained executable does not use it.
         """
         variables = {
             "programs": programs,
@@ -179,10 +178,7 @@ def pinned_dependencies() -> list[str]:
 
 
 def _pack(paths: Mapping[str, Path], *, should_keep_links: bool) -> bytes:
-    """Return a world-readable .tar.gz of `paths`, keyed by name in the archive, to install on other machines.
-
-    Symlinks are followed unless `should_keep_links` is set.
-    """
+    """Return a .tar.gz of `paths`, which are keyed by member name. The members are made world-readable."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w:gz", compresslevel=1, dereference=not should_keep_links) as archive:
         for name, path in paths.items():

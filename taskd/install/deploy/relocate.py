@@ -13,10 +13,7 @@ from pathlib import Path
 
 
 def relocate(directory: str) -> None:
-    """Point the running Python's `sysconfig` data at `directory`, its final location. Raises OSError.
-
-    Otherwise another user could create the original prefix and plant headers that get compiled into extensions.
-    """
+    """Point the running Python's `sysconfig` data at `directory`, its final location. Raises OSError."""
     for file in Path(sysconfig.get_path("stdlib")).glob("_sysconfigdata*.py"):
         variables = runpy.run_path(str(file))["build_time_vars"]
         old_prefix = variables["prefix"]

@@ -73,8 +73,8 @@ def upgrade_machines(fleet: Fleet) -> None:
 def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) -> None:
     """Raise ConfigError if a running machine would miss the upgrade, because it is not listed or has failed.
 
-    `inventory` maps the ssh destinations of the machines added from here to their node names. Only an offline machine
-    may miss the upgrade, and its failure message is extended with advice to upgrade again later.
+    `inventory` maps ssh destinations to node names. Only an offline machine may miss the upgrade; its failure message
+    then advises upgrading again later.
     """
     outdated = {node["name"] for node in nodes if is_connected(node) and node["version"] != VERSION}
     if unknown := outdated - {fleet.local_machine.node_name, *inventory.values()}:

@@ -171,10 +171,7 @@ class Forwarder:
         return any(fnmatchcase(task_type, pattern) for pattern in self._types)
 
     async def _validation_error(self, row: Record) -> str:
-        """Return why an outbox row that cannot be decoded here is invalid, by asking the API for a dry run.
-
-        If the API accepts the task, the reason is that this forwarder is too old.
-        """
+        """Return why a row that cannot be decoded here is invalid, according to a dry run in the API."""
         try:
             await self._transport.request(endpoints.plan(f"[{row['task']}]".encode()))
         except ApiError as error:
@@ -188,11 +185,9 @@ class Forwarder:
         self._log(f"rejected tasks: {len(rows)}, starting at {rows[0]['id']}: {reason}")
 
     async def _submit(self, database: Connection, rows: Sequence[Record]) -> bool:
-        """Submit the tasks in these outbox rows, and delete the rows.
+        """Submit the tasks in these rows and delete the rows. Return False if some are kept until replicated.
 
-        Returns False if rows were kept for a later try, because replication is required and their tasks are on only one
-        disk so far. taskd accepts or rejects a request as a whole, so a rejected batch is bisected to find the invalid
-        task.
+        taskd accepts or rejects a request as a whole, so a rejected batch is bisected to find the invalid task.
         """
         body = f"[{','.join(row['task'] for row in rows)}]"
         try:

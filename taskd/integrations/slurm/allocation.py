@@ -85,10 +85,9 @@ def acquire(directory: str, allocation: JobAllocation, demand: StepDemand, on_wa
 
 
 def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDemand) -> StepShare | None:
-    """Claim part of a job's CPUs, GPUs and memory for one `srun` step, or return None if too little is free.
+    """Acquire resources and the next step number for an `srun` step, or return None if too little is free.
 
-    The share gets the next step number, and is held until this process exits. The lock on the step counter prevents
-    other `srun` processes from acquiring the same resources concurrently.
+    The share is held until this process exits. The lock on the step counter serializes concurrent `srun` processes.
     """
     with _locked(f"{directory}/step-count") as counter:
         running = list(_running_shares(f"{directory}/shares"))
@@ -108,10 +107,7 @@ def _try_to_acquire(directory: str, allocation: JobAllocation, demand: StepDeman
 
 
 def _running_shares(directory: str) -> Iterator[StepShare]:
-    """Yield the part of the job's resources that each running step (one `srun` call) is using.
-
-    Each step keeps its file in `directory` locked. An unlocked file belongs to a finished step, and is removed.
-    """
+    """Yield the shares of running steps, whose files are locked, and remove the files of finished steps."""
     for name in os.listdir(directory):
         with open(f"{directory}/{name}") as file:
             try:

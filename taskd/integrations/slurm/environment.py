@@ -76,11 +76,7 @@ def _unquote(value: str) -> str:
 
 
 def inheritable_variables(environ: Mapping[str, str]) -> dict[str, str]:
-    """Return the submitter's environment variables that a job may inherit.
-
-    Variables that describe the submitting machine, task or parent Slurm job are dropped, because they would be wrong in
-    the new job.
-    """
+    """Return the submitter's environment, without the variables that would be stale in the new job."""
     inherited = {name: value for name, value in environ.items() if not _WORKER_VARIABLES.fullmatch(name)}
     if "TASKD_TASK_DIR" in environ:
         inherited.pop("TMPDIR", None)  # That directory is removed when the submitting task finishes.

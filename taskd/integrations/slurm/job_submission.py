@@ -174,10 +174,7 @@ def add_singleton_dependencies(transport: Transport, task: Json, options: Option
 
 
 def build_input(options: OptionValues, script: str, arguments: Sequence[str], variables: Mapping[str, str]) -> JobInput:
-    """Build the instructions for the wrapper that runs a Slurm job on the worker: script, limits and signals.
-
-    The script gets `variables` as its environment, and no login environment is loaded.
-    """
+    """Build the job wrapper's input for running the script with `variables` and no login environment."""
     time_limit_s = options.get(opt.TIME) or 0
     warning = options.get(opt.SIGNAL) if time_limit_s else None
     propagated = options.get(opt.PROPAGATE)

@@ -136,10 +136,7 @@ def _parse_states(text: str) -> set[JobState]:
 
 
 def states_option(name: str, short: str, aliases: Sequence[str] = (), variable: str = "") -> Option[set[JobState]]:
-    """Build the option that filters jobs by state, under the names that one Slurm command uses for it.
-
-    `variable` is the environment variable that can also set it.
-    """
+    """Build a Slurm command's state filter option. `variable` is an environment variable that also sets it."""
     return Option(
         name,
         short,
@@ -272,10 +269,7 @@ def _select_by_id(jobs: Iterable[Job], ids: Sequence[JobId]) -> Iterator[Job]:
 
 
 def expand_array_tasks(jobs: Iterable[Job]) -> Iterator[Job]:
-    """Yield one job per array task, as for `squeue --array`.
-
-    An array's tasks that have no row yet arrive as a single job with index ranges, which is split up here.
-    """
+    """Yield one job per array task, as for `squeue --array`, by splitting unmaterialized index ranges."""
     for job in jobs:
         if job.is_unmaterialized:
             yield from (job._replace(indexes=[(index, index)], max_concurrent=0) for index in job.all_indexes())

@@ -242,10 +242,9 @@ class Command(NamedTuple):
 
 
 def _pop_value(option: Option[Any], rest: list[str]) -> str:
-    """Return the value for an option written without `=VALUE`, taking the next argument if it requires one.
+    """Return the value of an option that has no attached value, popping it from `rest` if it requires one.
 
-    An option whose value is optional gets its default, and a flag gets "". `rest` is the remaining arguments in reverse
-    order.
+    `rest` is the remaining arguments in reverse order.
     """
     if option.implied is not None:
         return option.implied

@@ -105,11 +105,7 @@ class SubmitCommand:
             yield "--exclusive"
 
     def _env_arguments(self) -> Iterator[str]:
-        """Yield the --env values for the `taskd submit` command that is suggested in place of this Slurm job.
-
-        Variables from the submitter's environment are passed by name only, because they may hold passwords and the
-        command is printed.
-        """
+        """Yield the --env values. The submitter's variables are passed by name only: they may hold passwords."""
         for name, value in self._task["env"].items():
             is_used = name in self._referenced_variables or _ALWAYS_SET.fullmatch(name)
             if is_used and name not in self._worker_variables():
@@ -145,10 +141,7 @@ class SubmitCommand:
         return " ".join([*assignments, "exec", command])
 
     def _untranslated(self) -> Iterator[str]:
-        """Yield the parts of a Slurm job that the suggested `taskd submit` command has no equivalent for.
-
-        These are options, Slurm variables, Slurm commands and absolute local paths, formatted for the user.
-        """
+        """Yield the options, Slurm variables, Slurm commands and local paths that cannot be translated."""
         for option in self._options:
             has_effect = bool(option.help)
             if has_effect and option not in _TRANSLATED:

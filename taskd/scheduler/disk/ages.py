@@ -67,10 +67,9 @@ class Ages:
         return {stamp.commit_id.term: stamp.commit_id.lsn for stamp in self.stamps.commits if stamp.count_s <= cutoff_s}
 
     def commits_older_than(self, age_s: float, durable: VersionVector) -> tuple[CommitId, ...]:
-        """Return, for each term, the last commit that is at least `age_s` old, for use as a retention cutoff.
+        """Return, for each term, the last commit that is at least `age_s` old in leader time.
 
-        Age is the time that leaders have run, because a wall clock can be wrong. It is recorded only for the latest
-        TERMS_MAX terms of `durable`. If the first of them is old, so are all earlier terms.
+        Only the latest TERMS_MAX terms of `durable` have stamps. If the first of them is old, so are all earlier terms.
         """
         lsns = self.lsns_older_than(age_s)
         commit_ids = [CommitId(term, lsn) for term, lsn in lsns.items()]
@@ -80,10 +79,9 @@ class Ages:
         return tuple(commit_ids)
 
     def out_of_sync_s(self, scheduler: NodeRow) -> float:
-        """Return a lower bound on how long this scheduler has been out of sync, independent of the wall clock.
+        """Return a lower bound on how long this scheduler has been out of sync, in leader time.
 
-        It is measured in leader time, the total seconds that leaders have run. The result is 0 if the scheduler has
-        been seen again since its absence was recorded.
+        The result is 0 if the scheduler has been seen again since it was stamped.
         """
         seen_utc, since_s = self.stamps.schedulers.get(scheduler.node_id, (None, 0.0))
         return self.leader_time_s - since_s if seen_utc == scheduler.seen_utc else 0.0

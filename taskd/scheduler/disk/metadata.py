@@ -93,21 +93,16 @@ class MetadataTable:
             self._write(self._new_row(("mark", owner, name), value, number, now_utc))
 
     def _new_row(self, key: MetadataKey, value: bytes, number: float, now_utc: float) -> MetadataRow:
-        """Build a metadata row (a queue, schedule or watermark) to be written in the next commit.
+        """Build a row for the open commit. `number` is a watermark's value.
 
-        If it replaces a row, it keeps the ID of the commit that created that row, which merges use to detect removals.
-        `number` is a watermark's value.
+        A replacement keeps the ID of the commit that created the original row, which merges use to detect removals.
         """
         commit_id = self._outbox.commit_id
         before = self._rows.get(key)
         return MetadataRow(*key, value, number, now_utc, commit_id, before.created if before is not None else commit_id)
 
     def _check_quota(self, row: MetadataRow, before: MetadataRow | None, *, may_use_reserve: bool) -> None:
-        """Raise DiskFull if storing a schedule or queue setting would exceed its owner's storage quota.
-
-        `before` is the row that `row` replaces, if any. `may_use_reserve` allows the space set aside for
-        administrators.
-        """
+        """Raise DiskFull if replacing `before` with `row` would exceed the owner's quota."""
         added_bytes = _charged_bytes(row) - _charged_bytes(before)
         owner_bytes = self._bytes[row.owner]
         quota_bytes = owner_quota(TOTAL_BYTES_MAX, self._bytes.total() - owner_bytes, may_use_reserve=may_use_reserve)
@@ -120,10 +115,9 @@ class MetadataTable:
             )
 
     def _remove_unused_watermarks(self) -> None:
-        """Delete the progress rows (watermarks) of schedules that have changed or are gone.
+        """Remove the watermarks of schedules that have changed or are gone.
 
-        Each version of a schedule has two: the time of its last run ("ran"), and the last time that was run or skipped
-        ("dealt"). Only watermarks of schedules have an owner.
+        Only watermarks of schedules have an owner.
         """
         used = {
             (row.owner, watermark_name(kind, row)) for row in self.rows_of_kind("schedule") for kind in ("dealt", "ran")
@@ -234,9 +228,9 @@ def _supersedes(row: MetadataRow, other: MetadataRow) -> bool:
 
 
 def _charged_bytes(row: MetadataRow | None) -> int:
-    """Return how many bytes a queue or schedule row counts against its owner's metadata quota; 0 for others.
+    """Return the bytes that a row counts against its owner's quota.
 
-    A schedule also pays in advance for its progress rows (watermarks), because writing those cannot be rejected.
+    A schedule pays in advance for its watermarks, because writing those cannot be rejected.
     """
     if row is None or row.is_removal or row.kind not in _USER_KINDS:
         return 0

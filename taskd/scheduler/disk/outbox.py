@@ -70,10 +70,9 @@ class Outbox:
     def load(
         self, version_vector: Iterable[CommitId], last_purge: CommitId | None, *, has_unreplicated: bool = False
     ) -> None:
-        """Initialize the record of durable commits from the state that was loaded from the database.
+        """Restore the state that was loaded from the database.
 
-        `has_unreplicated` means that some stored rows are not covered by the version vector, e.g. after an interrupted
-        merge.
+        `has_unreplicated` means that the version vector does not cover some rows, e.g. after an interrupted merge.
         """
         self.version_vector = VersionVector(version_vector)
         self.recent_changes = RecentChanges(self.version_vector)
@@ -93,10 +92,9 @@ class Outbox:
         self._open_batch.greatest_term = term
 
     def resign(self) -> list[Effect]:
-        """Stop leading: drop the changes not yet sent to disk, and all effects that wait for our commits.
+        """Stop leading: drop the rows of the open commit, and all effects that wait for our commits.
 
-        Effects are the replies and messages that are held back until their changes are durable. A commit in flight
-        continues. Returns the dropped effects, so that their clients can be notified.
+        A commit in flight continues. Returns the dropped effects, so that their clients can be notified.
         """
         dropped: list[Effect] = []
         for batch in self._batches():
@@ -172,10 +170,10 @@ class Outbox:
                 version_vector[commit_id.term] = commit_id.lsn
 
     def set_has_unreplicated(self, *, has_unreplicated: bool) -> None:
-        """Persist, with the next commit, whether we store rows that our version vector does not account for.
+        """Persist with the next commit whether we have rows that our version vector does not cover.
 
-        Such rows exist when only some of another scheduler's rows have arrived. They may exist on no other node, so the
-        flag ensures that they are still sent to other schedulers, even after a restart.
+        Such rows exist when only some of another scheduler's rows have arrived. The flag ensures that they are still
+        replicated, even after a restart.
         """
         if has_unreplicated != self.has_unreplicated:
             self.has_unreplicated = self._open_batch.has_unreplicated = has_unreplicated
@@ -342,7 +340,7 @@ class Outbox:
         return result
 
     def on_commit_failed(self) -> list[Effect]:
-        """Permanently stop releasing messages and replies that wait for a commit, because a database write failed.
+        """Drop all waiting effects and never release any again, because a commit failed.
 
         Returns the dropped effects, so that their clients can be notified.
         """

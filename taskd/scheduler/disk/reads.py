@@ -40,10 +40,7 @@ class Reads:
         callback(event, now)
 
     def _start_waiting(self) -> None:
-        """Start queued database reads, up to the concurrency limit.
-
-        Rows that change while a read is in progress are tracked, so that stale results can be detected.
-        """
+        """Start queued reads, up to the limit. Changes are tracked during each read, to detect stale results."""
         while self._waiting and len(self._in_progress) < CONCURRENT_READS_MAX:
             make_effect, callback = self._waiting.popleft()
             self._last_call += 1

@@ -49,7 +49,7 @@ class RecentChanges:
 
     @contextmanager
     def reading(self) -> Iterator[None]:
-        """Keep every change made during a database read, so that `is_outdated` can detect the rows it made stale."""
+        """Retain all changes made during the `with` block, so that `is_outdated` can check rows read in it."""
         read_id = self.start_read()
         try:
             yield
@@ -57,10 +57,9 @@ class RecentChanges:
             self.end_read(read_id)
 
     def record(self, commit_id: CommitId, ids: Iterable[bytes]) -> None:
-        """Record that a commit changed these tasks, so that a lagging peer can catch up without a table scan.
+        """Record that a commit, ours or another scheduler's, changed these tasks.
 
-        The commit may be ours or another scheduler's. Beyond `ids_max` tasks the oldest changes are dropped, unless a
-        read in progress needs them to detect stale rows.
+        Beyond `ids_max` tasks the oldest changes are dropped, unless a read in progress needs them.
         """
         last = self._last_changes
         change = _LastChange(commit_id, self._read_count)

@@ -28,11 +28,6 @@ class Candidate:
     """One attempt to become leader. On success, `on_won` is called with the new Leader."""
 
     def __init__(self, context: LeaderContext, on_won: Callable[[Leader, float], None]) -> None:
-        """Prepare one attempt to become leader in the context's term.
-
-        The Leader is built up front. It is passed to `on_won` once the rows of all live schedulers are merged and the
-        tasks are loaded.
-        """
         self.term = context.term
         self.is_loading = False
         self._context = context
@@ -45,11 +40,7 @@ class Candidate:
         self._awaited_schedulers = {self.term.node_id: None}
 
     def start(self, others: list[int]) -> None:
-        """Begin the bid for leadership: persist the new term, and request the rows of the `others` schedulers.
-
-        The new leader must start with everything that they acknowledged. With a shared database there is nothing to
-        request.
-        """
+        """Persist the new term, and send the leadership claim to `others` unless the database is shared."""
         self._had_unreplicated = self._outbox.has_unreplicated
         self._outbox.start_term(self.term)
         self._context.after_commit(partial(self._stop_waiting_for, self.term.node_id))
@@ -61,8 +52,7 @@ class Candidate:
     def request_rows(self, node_id: int) -> None:
         """Send our leadership claim to a scheduler, which replies with the rows that we are missing.
 
-        Also called for a scheduler that connects during the claim. No-op with a shared database, or once we are loading
-        the tasks.
+        Also called for a scheduler that connects during the claim.
         """
         if self.is_loading or self._outbox.is_shared:
             return
@@ -80,11 +70,7 @@ class Candidate:
         self._context.is_over = True
 
     def _stop_waiting_for(self, node_id: int, now: float) -> None:
-        """Record that a scheduler has sent all its rows or is gone. After the last one, start loading the tasks.
-
-        A candidate must merge the rows of all live schedulers before it leads. With a shared database, it just reloads
-        everything. Otherwise it first recommits, under its own term, any rows that the standbys would not receive.
-        """
+        """Record that a scheduler has sent all its rows or is gone. After the last one, start loading the tasks."""
         self._awaited_schedulers.pop(node_id, None)
         if not self._awaited_schedulers and not self.is_loading:
             self.is_loading = True
@@ -105,10 +91,9 @@ class Candidate:
         self._read_backlog(after=b"")
 
     def _rewrite_unreplicated(self, after: bytes) -> None:
-        """Rewrite the rows left by an incomplete merge as commits of our own term, so that standbys get them.
+        """Rewrite the unreplicated rows as commits of our own term, then load the tasks.
 
-        Our version vector does not cover these rows, so replication would skip them. Each call reads the page after the
-        cursor `after`. When none are left, the tasks are loaded.
+        Our version vector does not cover these rows, so standbys might not receive them. `after` is the page cursor.
         """
         if self._outbox.has_unreplicated:
             version_vector = self._outbox.version_vector.commit_ids()
@@ -117,10 +102,7 @@ class Candidate:
             self._read_backlog(after=b"")
 
     def _rewrite_page(self, event: RowsRead, now: float) -> None:
-        """Recommit one page of rows from an incomplete merge in our own term, so that they are replicated.
-
-        The next page is read once this one is durable.
-        """
+        """Write one page of unreplicated rows as a commit of our own term, and continue when that is durable."""
         outbox = self._outbox
         outbox.write_received_rows([row.with_commit_id(outbox.commit_id) for row in event.rows])
         after = event.after

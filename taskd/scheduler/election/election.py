@@ -70,7 +70,7 @@ class Election:
         self.is_dialing = False
 
     def next_deadline(self, now: float) -> float | None:
-        """Return when the passage of time alone may next change whether this node may claim leadership, or None."""
+        """Return the next time at which `may_claim` can change without an event, or None."""
         times = [self._joined_at, self._wait_until, self.other_versions.next_deadline(now)]
         if self.granted_term is not None:
             times.append(self._granted_until)
@@ -191,11 +191,7 @@ class Election:
         return all(not self._blocks_claim(peer, now) for peer in self._peers.values())
 
     def _blocks_claim(self, peer: _Peer, now: float) -> bool:
-        """Whether this scheduler must hold off claiming leadership because of this peer.
-
-        It must if the peer follows another leader, is still due to report whom it follows, or is an eligible scheduler
-        with a lower node ID, which takes precedence.
-        """
+        """Whether this peer blocks our claim: it may follow another leader, or would lead and has a lower ID."""
         if not peer.has_reported:
             return now < peer.report_due_at  # The peer is about to report its leader.
         if peer.follows is not None and peer.follows.node_id != self.node.node_id:

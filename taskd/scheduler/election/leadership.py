@@ -64,11 +64,7 @@ class Leadership:
         self._rejected_peers: dict[int, None] = {}  # connected peers whose invalid term was already logged
 
     def call_leader(self, action: Callable[[Leader, float], None], now: float) -> None:
-        """Call `action` with this node's Leader object, or drop it if this node does not lead.
-
-        The call is deferred while the leader has paused its decisions (is quiesced), during a handover or after a
-        stall.
-        """
+        """Call `action` with the leader. It is deferred while quiesced, and dropped if we do not lead."""
         if self.quiesce:
             self.quiesce.defer(partial(self.call_leader, action))
         elif self.leader is not None:
@@ -216,7 +212,7 @@ class Leadership:
         self.broadcast_leading(now)
 
     def on_register(self, sender: int, message: msg.Register, now: float) -> None:
-        """Handle a worker's registration: accept it if we lead in its term, or else reply with our leadership state.
+        """Register a worker, or reply with our leadership state if we do not lead or its term differs.
 
         The message carries the greatest term that the worker has obeyed, which may be new to us and make us step down.
         """
@@ -239,10 +235,9 @@ class Leadership:
         self.call_leader(lambda leader, now: leader.on_register(sender, message, now), now)
 
     def _observe_term(self, sender: int, record_term: Callable[[], None], now: float) -> bool:
-        """Process an election term that `sender` reported, and step down or drop our claim if it outranks ours.
+        """Record a term that `sender` reported, and step down or drop our claim if it outranks ours.
 
-        `record_term` stores the term in the election state, and raises ValueError if it is invalid. A new greatest term
-        is persisted. Returns False for an invalid term, which is logged once per connection and otherwise ignored.
+        `record_term` raises ValueError for an invalid term. That is logged once per connection, and False is returned.
         """
         before = self.election.greatest_term
         try:
@@ -353,9 +348,9 @@ class Leadership:
         self._pending_claim = _ReceivedClaim(sender, message)
 
     def on_page_taken(self, sender: int, message: msg.PageTaken, now: float) -> None:
-        """Handle another scheduler's acknowledgment of a page of our rows, and send it the next page.
+        """Continue a row transfer after a page was acknowledged.
 
-        If it is the candidate that we voted for, renew the vote, so that it does not expire during a long transfer.
+        If the receiver is the candidate whose claim we granted, renew the grant so that it outlasts a long transfer.
         """
         if message.term == self.election.granted_term and sender == message.term.node_id:
             self.election.grant(message.term, now)
@@ -395,9 +390,9 @@ class Leadership:
             self.quiesce.start(self.quiesce.reason or QuiesceReason.CHECKING_FOR_LEADER, now + JOIN_S)
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
-        """Begin a graceful shutdown: drop any leadership claim and, if we lead, wait for a successor to take over.
+        """Begin a graceful shutdown: drop any leadership claim, and stop dispatching.
 
-        The leader stops dispatching tasks. It waits only if there is another scheduler, for up to SUCCESSOR_WAIT_S.
+        A leader waits up to SUCCESSOR_WAIT_S for a successor, if another scheduler is connected.
         """
         self.is_stopping = True
         self._drop_claim()

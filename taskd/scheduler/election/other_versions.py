@@ -40,11 +40,7 @@ class OtherVersions:
         self._without_workers_since: float | None = None
 
     def on_rejected(self, event: VersionRejected, now: float) -> None:
-        """Record whether a scheduler that rejected our protocol version is leading, or could lead.
-
-        Schedulers with incompatible versions cannot hold a common election, so these rejections are the only way to
-        prevent both from leading at once. The information expires after REJECTION_VALID_S.
-        """
+        """Record, for REJECTION_VALID_S, whether a scheduler that rejected our version leads or would lead."""
         if not event.is_scheduler:
             return
         earlier = self._schedulers.pop(event.node_id, None)
@@ -62,10 +58,7 @@ class OtherVersions:
         self._schedulers.pop(node_id, None)
 
     def next_deadline(self, now: float) -> float | None:
-        """Return when a scheduler with another protocol version next stops blocking our leadership claim.
-
-        Returns None if none blocks it. Blocking prevents incompatible schedulers from leading at the same time.
-        """
+        """Return when a scheduler with another version next stops blocking our leadership claim, or None."""
         times = [other.blocks_until for other in self._schedulers.values()]
         return min((time for time in times if time > now), default=None)
 
@@ -88,11 +81,7 @@ class OtherVersions:
         return None
 
     def newer_candidate(self, now: float) -> str | None:
-        """Return the name of a scheduler with a newer protocol version that is waiting to lead, if any.
-
-        Different versions must not lead at the same time, so the leader uses this to detect that it is blocking an
-        upgraded scheduler.
-        """
+        """Return the name of a scheduler that would lead with a newer version, if any."""
         for other in self._schedulers.values():
             if other.is_newer and now < other.may_lead_until:
                 return other.name

@@ -46,11 +46,7 @@ class Quiesce:
         self._deferred.append(callback)
 
     def end(self, now: float) -> None:
-        """Lift the freeze on the leader's decisions, and run the calls that were deferred in the meantime.
-
-        A leader quiesces during a handover, or after its process was paused. If it has stepped down since, the calls
-        are retried with the next leader.
-        """
+        """Let the leader make decisions again, and run the calls that were deferred in the meantime."""
         deferred = self._deferred
         self._deferred = []
         self.reason = self.successor = self.until = None

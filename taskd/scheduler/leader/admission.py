@@ -81,10 +81,7 @@ class Admission:
         return max(0, owner_quota(self._context.settings.queued_max, others_usage, may_use_reserve=False) - owner_usage)
 
     def _rejection_reason(self, demand: Demand, may_use_reserve: bool, now: float) -> str | None:
-        """Return which quota a submission's `demand` would exceed, as an error message, or None if it fits.
-
-        `may_use_reserve` grants access to the part of each limit that is reserved for administrators.
-        """
+        """Return an error message if `demand` would exceed a quota, or else None."""
         if not demand.tasks:
             return None
         return (
@@ -109,10 +106,7 @@ class Admission:
         return owner_usage, total - owner_usage
 
     def _task_quota_error(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """Return an error message if `demand` would exceed its owner's quota of unfinished tasks, or else None.
-
-        `may_use_reserve` grants access to the part of the limit that is reserved for administrators.
-        """
+        """Return an error message if `demand` would exceed the quota of unfinished tasks, or else None."""
         owner_usage, others_usage = self._owner_and_other_tasks(demand.owner)
         quota = owner_quota(self._context.settings.queued_max, others_usage, may_use_reserve=may_use_reserve)
         if owner_usage + demand.tasks <= quota:
@@ -123,10 +117,9 @@ class Admission:
         )
 
     def _class_quota_error(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """Return why a submission exceeds its owner's quota of scheduling classes or limit names, or None.
+        """Return an error message if `demand` would exceed the quota of scheduling classes or limit names.
 
-        Capacity reserved for partly received submissions counts as used. `may_use_reserve` grants access to the part of
-        each quota that is kept for administrators.
+        Capacity reserved for partly received submissions counts as used.
         """
         counts = self._counts
         owner = demand.owner
@@ -160,10 +153,9 @@ class Admission:
         return f"the unfinished tasks of {owner} may use {quota:,} limits at the moment; use fewer, or try again later"
 
     def _array_quota_error(self, demand: Demand, may_use_reserve: bool) -> str | None:
-        """Return an error message if a submission exceeds its owner's quota of sweeps or sweep items, else None.
+        """Return an error message if `demand` would exceed the quota of sweeps or of their item bytes.
 
-        Usage includes what is reserved for other submissions. `may_use_reserve` allows the share set aside for
-        administrators.
+        Capacity reserved for partly received submissions counts as used.
         """
         if not demand.arrays:
             return None
@@ -208,7 +200,7 @@ class Admission:
 
 
 def _total_demand(event: Submitted) -> Demand:
-    """Return how much of its owner's quotas a submission needs, including any batches of it still to come."""
+    """Return the demand of these tasks plus that of the remaining parts of their batch."""
     specs = [task.spec for task in event.tasks]
     if event.remaining_demand is None:
         return measure_demand(specs[0].owner, specs)

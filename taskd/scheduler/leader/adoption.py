@@ -64,20 +64,15 @@ class Adoption:
             self._stop(task, orphan)
 
     def decide_postponed(self, now: float) -> None:
-        """Try again to choose which attempt keeps running, for tasks whose lost attempt has reappeared.
+        """Retry postponed adoption decisions.
 
-        These decisions were postponed because the active attempt could not be compared yet. Call this before placement,
-        so that a task that just lost its attempt is not dispatched again.
+        Call this before placement, so that a task that just lost its attempt is not dispatched again.
         """
         for task in list(self.postponed.values()):
             self.decide(task, now)
 
     def _is_outcome_pending(self, task: Task) -> bool:
-        """Whether to postpone choosing among a task's attempts, because the active one's outcome is imminent.
-
-        Either its worker is disconnected, so it may soon be declared lost, or its command has exited and may soon
-        succeed.
-        """
+        """Whether the active attempt may soon be lost (its worker is disconnected) or succeed (it has exited)."""
         current = task.record.active_attempt
         if current is None:
             return False
@@ -86,10 +81,7 @@ class Adoption:
         return has_exited or not worker.is_connected
 
     def _rejection_reason(self, task: Task, orphan: Attempt, now: float) -> str:
-        """Return why an orphan must not be reinstated as its task's active attempt, or "" if it may be.
-
-        An orphan is an attempt that was presumed lost but is still running on its worker.
-        """
+        """Return why an orphan must not be adopted as its task's active attempt, or "" if it may be."""
         rival_s = self._rival_work_s(task, orphan, now)
         if rival_s is not None and self._work_s(task, orphan, now) <= rival_s:
             return "another attempt has done more work"
@@ -116,11 +108,7 @@ class Adoption:
         return None if current is None else -inf
 
     def _work_s(self, task: Task, attempt: Attempt, now: float) -> float:
-        """Return the seconds of work that stopping this attempt would lose, or -inf if it is not running.
-
-        This is its run time plus the run time saved in the snapshot that it resumed from. Of a task's competing
-        attempts, the one with the most work survives.
-        """
+        """Return an attempt's run time plus the work in the snapshot it resumed from, or -inf if not running."""
         started_at = self._worker_for(attempt).commands.get(attempt.key(task.id))
         if started_at is None:
             return -inf

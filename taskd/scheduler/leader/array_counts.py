@@ -45,10 +45,7 @@ class ArrayCount(Struct, eq=False):
         self._next_index = next(pending_indexes, None)
 
     def peek_unmaterialized(self) -> int | None:
-        """Return the index of the next array task that has no database row yet, or None if all have one.
-
-        The index is not consumed. Indexes that were given a row out of order are skipped.
-        """
+        """Return the next index that needs a row, without consuming it, or None if none is left."""
         assert self.pending_indexes is not None
         while self._next_index in self.materialized_ahead:
             self.materialized_ahead.remove(self._next_index)
@@ -89,10 +86,7 @@ class ArrayCounts:
         return sorted(sharing, key=lambda other: other.prefix, reverse=True)
 
     def mark_dirty(self, prefix: bytes) -> ArrayCount:
-        """Return an array's per-state task counters, creating them if needed, and flag the array as changed.
-
-        `prefix` is the ID prefix that the array's tasks share.
-        """
+        """Mark the counters for this array prefix as changed and return them, creating them if necessary."""
         array_count = self._by_prefix.get(prefix)
         if array_count is None:
             state_count = max(TaskState) + 1
@@ -102,9 +96,9 @@ class ArrayCounts:
         return array_count
 
     def open(self, array: Task) -> None:
-        """Register an array that has just started, so that rows for its tasks can be created gradually.
+        """Attach an open array to its counters, so that its tasks can be materialized.
 
-        If it has `max_concurrent`, it is grouped with the other arrays of its sweep, which share that limit.
+        The arrays of a sweep share its `max_concurrent` limit.
         """
         array_count = self.mark_dirty(array_task_id_prefix(array.id))
         array_count.array = array
@@ -114,10 +108,7 @@ class ArrayCounts:
             self._by_limited_sweep.setdefault(array_count.limited_sweep, {})[array_count] = None
 
     def close(self, array: Task) -> None:
-        """Stop treating an array as running, because it finished or is being removed from memory.
-
-        It is detached from its task counters, and no longer shares its sweep's `max_concurrent` limit.
-        """
+        """Detach an array that is no longer open from its counters and from its sweep's `max_concurrent` limit."""
         array_count = self.mark_dirty(array_task_id_prefix(array.id))
         array_count.array = None
         array_count.builder = None
@@ -148,10 +139,9 @@ class ArrayCounts:
         array_count.unfinished.discard(array_task_index(task_id))
 
     def move(self, task_id: bytes, before: TaskState, state: TaskState) -> None:
-        """Update an array's per-state counters when one of its tasks changes from `before` to `state`.
+        """Count an array task's state change.
 
-        A finished or deferred task frees capacity for another, so the array is marked dirty for arrays.py to
-        materialize more tasks.
+        A finished or deferred task frees capacity for another, so it marks the array as dirty.
         """
         array_count = self._by_prefix[task_id[:ARRAY_PREFIX_BYTES]]
         array_count.counts[before] -= 1

@@ -74,7 +74,7 @@ class Arrays:
         self._cancel = cancel
 
     def progress(self, array: bytes) -> Progress | None:
-        """Return the progress of the array with this ID, or None unless it is running its tasks (state OPEN)."""
+        """Return an open array's progress, or None if it is not open."""
         array_count = self._array_counts.get(array)
         if array_count is None or array_count.array is None:
             return None
@@ -91,10 +91,9 @@ class Arrays:
         return text
 
     def first_waiting(self, array: bytes) -> bytes | None:
-        """Return the ID of an array's first task that is not running yet, whose wait reason stands for the array.
+        """Return the ID of an array's first materialized task that is not running, or None.
 
-        Only tasks with a row are considered, unless the array has no unfinished row, as when it has just opened; the
-        result is then the task that is about to get one. Returns None if no task is waiting.
+        If the array has no unfinished row, as when it has just opened, return the task that is about to get one.
         """
         array_count = self._array_counts.get(array)
         if array_count is None or array_count.array is None:
@@ -116,7 +115,7 @@ class Arrays:
     # -- At the start of a term ----------------------------------------------------------------------------------------
 
     def load(self, callback: Callable[[float], None], now: float) -> None:
-        """Rebuild each unfinished array's task counts from the database for a new leader, then call `callback`."""
+        """Rebuild each open array's progress from the database for a new leader, then call `callback`."""
         arrays = self._array_counts.open_arrays()
         remaining = len(arrays)
         if not remaining:
@@ -165,11 +164,7 @@ class Arrays:
     # -- Each tick -----------------------------------------------------------------------------------------------------
 
     def end_tick(self, now: float) -> None:
-        """At the end of a tick, advance the arrays whose counters changed (the dirty ones).
-
-        Create rows for their next tasks, at most BATCH in total, and finish completed arrays. Abort those that were
-        cancelled or have too many failures.
-        """
+        """Advance the dirty arrays: materialize up to BATCH tasks in total, and finish or abort arrays."""
         dirty = self._array_counts.dirty
         writes_left = BATCH
         # A finished task frees capacity in every array of its sweep.
@@ -238,10 +233,10 @@ class Arrays:
     # -- Unmaterialized tasks ------------------------------------------------------------------------------------------
 
     def materialize_missing(self, ids: Iterable[bytes], now: float) -> None:
-        """Create rows early for those of `ids` that are tasks of a running array. None of them may have a row yet.
+        """Materialize early those of `ids` that belong to an open array. None of them may have a row yet.
 
-        An array's tasks normally get their rows gradually, as workers need them. One is needed sooner when a client
-        cancels such a task, or a worker reports its result because another leader was further ahead.
+        This is needed when a client cancels such a task, or a worker reports its result because another leader was
+        further ahead.
         """
         for task_id in ids:
             array_count = self._array_counts.get(task_id) if is_array_task(task_id) else None
@@ -255,10 +250,7 @@ class Arrays:
     # -- Finishing -----------------------------------------------------------------------------------------------------
 
     def _on_final_count(self, array_count: ArrayCount, array: Task, event: ArrayTaskCountsRead, now: float) -> None:
-        """Handle the database recount that precedes finishing an array, and finish it if every task has a row.
-
-        Otherwise search for the missing tasks, which an interrupted leader or merge never wrote.
-        """
+        """Finish the array if the final count shows a row for every task. Otherwise find the gaps."""
         if array_count.unfinished or array.record.cancel_requested:
             return
         assert array.spec.array is not None
@@ -269,10 +261,9 @@ class Arrays:
             self._find_missing(array_count, array)
 
     def _find_missing(self, array_count: ArrayCount, array: Task) -> None:
-        """Find the tasks of an array that never got a row, and queue them to be created.
+        """Scan an array's stored task IDs, and queue the missing tasks to be materialized.
 
-        Called when the final count of an array comes up short, which an interrupted leader or merge can cause. The
-        stored IDs are scanned asynchronously.
+        An interrupted leader or merge can leave such gaps.
         """
         assert array.spec.array is not None
         expected = indexes_from(array.spec.array, 0)
@@ -363,10 +354,7 @@ def _failed_count(counts: Sequence[int]) -> int:
 
 
 def compute_progress(spec: TaskSpec, counts: Sequence[int]) -> Progress:
-    """Summarize an array's progress from `counts`, the number of its task rows in each TaskState.
-
-    Tasks that have no row yet are reported separately from queued ones.
-    """
+    """Summarize an array's progress from `counts`, the number of its task rows in each TaskState."""
     assert spec.array is not None
     total = array_size(spec.array)
     written = sum(counts)

@@ -25,10 +25,10 @@ class AtMostOnceGuard:
         self._paused_until = 0.0
 
     def start(self, until: float, *, is_behind: bool) -> None:
-        """At the start of a term, set how long (`until`) this leader may hold back tasks that must not run twice.
+        """At the start of a term, set the deadline for pausing tasks that must not run twice.
 
-        They are held back while another scheduler may know that they already ran. If `is_behind`, this scheduler may be
-        missing the previous leader's last commits, so the pause starts immediately.
+        If `is_behind`, this scheduler may be missing the previous leader's last commits, so the pause starts
+        immediately.
         """
         self._paused_until = until
         if is_behind:
@@ -56,10 +56,7 @@ class AtMostOnceGuard:
         return self._paused_until if self._queue.held_until_utc is not None else None
 
     def end_tick(self, now: float) -> None:
-        """Resume dispatching at-most-once tasks once we have every scheduler's commits, or the wait times out.
-
-        A new leader holds them back, because another scheduler may know that they already ran. Called on each tick.
-        """
+        """Resume dispatching at-most-once tasks once the pause has expired or we have every scheduler's commits."""
         if self._queue.held_until_utc is not None and (
             now >= self._paused_until or self._standbys.has_all_commits(now)
         ):

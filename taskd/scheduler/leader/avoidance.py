@@ -16,11 +16,7 @@ AVOID_S = 60.0
 
 
 def avoided_workers(task: Task, now_utc: float) -> frozenset[int]:
-    """Return the node IDs of the workers on which a task failed or could not start, so it can run elsewhere.
-
-    Empty once the avoidance period has passed. Without avoidance, a broken worker would get every retry, because it
-    always has a free slot.
-    """
+    """Return the node IDs of the workers where a task failed or could not start, until avoidance expires."""
     if not task.record.attempts:
         return frozenset()
     if abs(now_utc - avoidance_start_utc(task)) >= avoidance_duration_s(task):  # The clock may have been set back.
@@ -41,10 +37,9 @@ def avoidance_duration_s(task: Task) -> float:
 
 
 def avoidance_start_utc(task: Task) -> float:
-    """Return the start of the period in which a retry avoids the workers where the task failed.
+    """Return when a retry starts avoiding workers: when it became ready, or was first dispatched.
 
-    It starts when the retry became ready, or was first dispatched, so that recalling the retry from a worker does not
-    restart it.
+    Recalling a retry therefore does not restart the period.
     """
     since_utc = task.changed_s
     for attempt in reversed(task.record.attempts):

@@ -45,10 +45,7 @@ class Breaker:
         self.restart_backoff(0.0)
 
     def restart_backoff(self, now: float) -> None:
-        """Reset the circuit breaker's backoff, scheduling its first probe after about the duration of one task.
-
-        A probe is a single task that is sent to an ejected worker to test whether it has recovered.
-        """
+        """Reset the backoff, and schedule the first probe after about the duration of one task."""
         duration_s = inf if self.success_s is None else self.success_s
         self.pause_s = min(max(duration_s, PAUSE_S_MIN), FIRST_PAUSE_S_MAX)
         self.backoff_started_at = now
@@ -69,7 +66,6 @@ class BreakerGroup:
     """The breakers of one task group."""
 
     def __init__(self, key: GroupKey, task: Task) -> None:
-        """Start tracking the per-worker circuit breakers of the task group `key`, to which `task` belongs."""
         self.key = key
         self.is_sweep = isinstance(key, bytes)
         self.last_task = task
@@ -101,10 +97,9 @@ class Breakers:
     # -- Placement -----------------------------------------------------------------------------------------------------
 
     def ejected(self, task: Task) -> frozenset[int]:
-        """Return the node IDs of workers that must not get this task because its group keeps failing there.
+        """Return the node IDs of the workers that must not get this task because its group keeps failing there.
 
-        A worker is ejected while it has FAILURE_THRESHOLD more consecutive failures than its best peer. A half-open
-        worker is omitted, so that it may receive the task as a probe.
+        A half-open worker is omitted, so that it may receive the task as a probe.
         """
         group = self.tripped.get(task_group_key(task.id, task.spec)) if self.tripped else None
         if group is None:
@@ -136,11 +131,7 @@ class Breakers:
         return best
 
     def _expects_healthy_worker(self, group: BreakerGroup) -> bool:
-        """Whether a worker that is likely to run this task group successfully is only briefly absent.
-
-        That is a recently departed worker that had succeeded at the group, or one that has not yet registered after a
-        failover. While one is expected back, failing workers stay ejected.
-        """
+        """Whether a recently departed worker that is healthy for this group, or not yet registered, may return."""
         # Otherwise a reboot of the healthy worker, or a failover, would hand the whole sweep to the broken one.
         for worker in self._departures.recent(group.last_task.spec.type):
             is_unregistered = worker.info is None and not worker.has_stopped and worker.drain_reason is None
@@ -166,11 +157,7 @@ class Breakers:
         return breaker.successes > 0 and len(worker.assigned) < window and not breaker.is_suspect
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Record that a task was placed on a worker, which matters only if that worker's breaker is half-open.
-
-        If the worker is still ejected from the task's group for repeated failures, the task becomes its probe, and no
-        further probe is allowed until the backoff expires.
-        """
+        """Record a placement. On an ejected, half-open worker, the task is a probe and starts the next backoff."""
         group = self.tripped.get(task_group_key(task.id, task.spec))
         breaker = group.suspects.get(worker.node_id) if group is not None else None
         if group is None or breaker is None or not breaker.is_half_open:
@@ -183,10 +170,9 @@ class Breakers:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_success(self, task: Task, now: float) -> None:
-        """Record that the task's last attempt succeeded, which closes its group's circuit breaker on that worker.
+        """Record that the task's last attempt succeeded, which closes its group's breaker on that worker.
 
-        If the worker is under suspicion and the attempt started before its failures, the success proves nothing and
-        only allows a probe. A success can also allow the first probe on other suspect workers that used to succeed.
+        If the attempt predates a suspect worker's failure streak, the success only allows a probe.
         """
         key = task_group_key(task.id, task.spec)
         if task.spec.array_task is None and key not in self._groups:
@@ -212,10 +198,7 @@ class Breakers:
                 suspect.is_half_open = True  # If a run of bad inputs ejected the worker, that run is over.
 
     def _forgive_shared_streak(self, group: BreakerGroup, task: Task, now: float) -> None:
-        """Reduce each worker's count of consecutive failures in this task group by the number that all share.
-
-        Called after a success, which shows that bad inputs rather than broken workers caused those failures.
-        """
+        """Subtract the failure streak that all workers share, because a success shows that bad inputs caused it."""
         shared = self.baseline(group, task)
         if 0 < shared < inf:
             for breaker in group.breakers.values():
@@ -223,10 +206,9 @@ class Breakers:
                 breaker.restart_backoff(now)
 
     def on_failure(self, task: Task, now: float) -> bool:
-        """Count the task's last attempt as a failure in the circuit breaker for its worker and task group.
+        """Record that the task's last attempt failed. Returns whether its worker just became suspect.
 
-        Returns whether the worker just reached FAILURE_THRESHOLD consecutive failures. If the task was a probe sent to
-        an ejected worker, the wait for the next probe doubles, up to a limit.
+        A failed probe doubles the backoff, up to a limit.
         """
         key = task_group_key(task.id, task.spec)
         if key == task.id:
@@ -254,20 +236,13 @@ class Breakers:
         return is_new_suspect
 
     def _pause_limit_s(self, group: BreakerGroup, breaker: Breaker, now: float) -> float:
-        """Return the cap on the exponential backoff between probes of a worker ejected for repeated failures.
-
-        It is fixed, except while the group is a sweep that still runs on some worker. Then it grows with the time since
-        the backoff began, and restrains only probes that fail in quick succession.
-        """
+        """Return the maximum backoff between probes. It grows while a sweep still runs on any worker."""
         if group.is_sweep and any(group.key in worker.groups for worker in self._registry):
             return FIRST_PAUSE_S_MAX + now - breaker.backoff_started_at  # Limits only probes in quick succession.
         return PROBE_PAUSE_S_MAX
 
     def _cap_shared_streak(self, group: BreakerGroup, task: Task) -> None:
-        """Lower all workers' consecutive-failure counts together, so that the best is at most FAILURE_THRESHOLD.
-
-        Workers are ejected by how far their count exceeds the best one's, and bad inputs raise all counts alike.
-        """
+        """Lower all failure streaks together, so that the best worker's does not exceed FAILURE_THRESHOLD."""
         # Otherwise a worker that joins after 10,000 bad inputs would eject all others for the next 10,000.
         excess = self.baseline(group, task) - FAILURE_THRESHOLD
         if 0 < excess < inf:
@@ -275,11 +250,7 @@ class Breakers:
                 breaker.failures = max(FAILURE_THRESHOLD, breaker.failures - int(excess))
 
     def on_no_result(self, task: Task) -> None:
-        """Record that the task's last attempt neither succeeded nor failed.
-
-        If it was the probe for an ejected worker, it proved nothing, so the circuit breaker becomes half-open again and
-        allows another.
-        """
+        """Record that the task's last attempt neither succeeded nor failed. If it was a probe, another is due."""
         group = self.tripped.get(task_group_key(task.id, task.spec))
         breaker = group.suspects.get(task.record.attempts[-1].worker) if group is not None else None
         if breaker is not None and task.id in breaker.probes:
@@ -288,20 +259,16 @@ class Breakers:
             self.has_changed = True
 
     def on_resumed(self, worker: KnownWorker) -> None:
-        """Half-open a worker's circuit breakers, because it reconnected or was resumed and may have been repaired.
-
-        Each task group that kept failing there may then send it a probe task immediately, instead of after the backoff.
-        """
+        """Allow an immediate probe of a worker that reconnected or was resumed: it may have been repaired."""
         for group in self.tripped.values():
             if worker.node_id in group.suspects:
                 group.suspects[worker.node_id].is_half_open = True
                 self.has_changed = True
 
     def tick(self, now: float) -> None:
-        """Drop the circuit breakers of finished task groups, and half-open those whose backoff has expired.
+        """Garbage-collect finished groups, and half-open the breakers whose backoff has expired.
 
-        A half-open breaker lets one probe task go to the ejected worker. That requires enough successes on other
-        workers, or tasks that are waiting.
+        A probe also requires waiting tasks, or enough successes on other workers.
         """
         self.now = now
         self._departures.tick(now)
@@ -316,10 +283,7 @@ class Breakers:
                     breaker.is_half_open = has_earned_probe or self.has_waiting_tasks(group)
 
     def has_waiting_tasks(self, group: BreakerGroup) -> bool:
-        """Whether tasks with this group's owner and type are waiting for a worker.
-
-        If so, a worker that was ejected for repeated failures gets a probe task as soon as its backoff expires.
-        """
+        """Whether tasks with this group's owner and type are waiting for a worker."""
         spec = group.last_task.spec
         return any(
             (waiting.owner, waiting.type) == (spec.owner, spec.type)
@@ -327,10 +291,10 @@ class Breakers:
         )
 
     def _is_finished(self, group: BreakerGroup) -> bool:
-        """Whether a task group's circuit breakers can be discarded.
+        """Whether a task group's breakers can be discarded.
 
-        A group with a bytes key is an array, and lasts until that finishes. A group of calls has no end, so it is
-        discarded once it has no failures or was unused for CALLS_KEPT_S.
+        An array's last until it finishes. A group of calls has no end, so it is discarded once it has no failures or
+        was unused for CALLS_KEPT_S.
         """
         if isinstance(group.key, bytes):
             return self._task_cache.array_counts.get(group.key) is None
@@ -339,10 +303,7 @@ class Breakers:
         )
 
     def _get_or_create(self, key: GroupKey, task: Task, now: float) -> tuple[BreakerGroup, Breaker]:
-        """Return a task group's state and its circuit breaker for the worker of the task's last attempt.
-
-        Both are created if needed, and the group is marked as recently used.
-        """
+        """Return a group and its breaker for the worker of the task's last attempt, and mark the group as used."""
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = BreakerGroup(key, task)

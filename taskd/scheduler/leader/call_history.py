@@ -128,17 +128,16 @@ class CallHistory:
         return now - self.started_at - self._window(now).start * STEP_S
 
     def types(self, now: float) -> list[str]:
-        """Return the service and handler task types that were called within the statistics' sliding window."""
+        """Return the task types that were called within the sliding window."""
         first = self._window(now).start
         return [
             key for key, series in self._series.items() if isinstance(key, str) and series.steps[-1].number >= first
         ]
 
     def summary(self, key: SeriesKey, now: float) -> CallSummary | None:
-        """Return recent call counts, failures and latencies for a task type, or for one instance that serves it.
+        """Summarize the recent calls of a task type or an instance.
 
-        Returns None if `key` has no series and calls were recently dropped because too many series exist: zeros would
-        be misleading then.
+        Returns None if it may have had calls that were not tracked because too many series exist.
         """
         window = self._window(now)
         series = self._series.get(key)
@@ -168,9 +167,9 @@ class CallHistory:
 
 
 def _quantile_s(latencies: Mapping[int, int], fraction: float) -> float | None:
-    """Return the nearest-rank latency quantile in seconds, or None if there are no calls.
+    """Return the nearest-rank quantile in seconds, or None if there are no calls.
 
-    `latencies` maps each logarithmic bin (a power of BIN_RATIO) to its number of calls. `fraction` is 0.99 for p99.
+    `latencies` maps each bin (an exponent of BIN_RATIO) to its number of calls.
     """
     rank = ceil(fraction * sum(latencies.values()))
     for latency_bin in sorted(latencies):

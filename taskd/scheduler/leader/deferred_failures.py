@@ -37,10 +37,7 @@ class DeferredFailures:
         self._registering = registering
 
     def awaited_workers(self, task: Task) -> list[KnownWorker]:
-        """Return the workers that may still be running this task's presumed-lost command, or have yet to report it.
-
-        If there are none, there is no reason to defer the task's failure any longer.
-        """
+        """Return the workers that may still be running this task's command, or have yet to deliver its result."""
         workers = []
         for attempt in task.record.attempts:
             worker = self._registry.get(attempt.worker)
@@ -61,11 +58,7 @@ class DeferredFailures:
         self._review(self._task_cache.pop_newly_deferred(), now)
 
     def _review(self, tasks: Iterable[Task], now: float) -> None:
-        """Fail or retry each task whose command was presumed lost, unless that command may still be running.
-
-        A failure is final, so it stays deferred while the worker may be on the other side of a network partition, or is
-        reconnecting.
-        """
+        """Fail or retry each deferred task, unless it may still be running on a partitioned or returning worker."""
         if self._standbys.is_merging:
             return  # Node rows come last in a merge, so a worker that seems removed may only be unknown so far.
         may_be_partitioned = self._may_be_partitioned(now)

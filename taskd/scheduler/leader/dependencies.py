@@ -107,10 +107,9 @@ class Dependencies:
         )
 
     def register(self, task_id: bytes, state: int, after: Iterable[Condition]) -> None:
-        """Start tracking an unfinished task's `--after` conditions.
+        """Track an unfinished task's `--after` conditions.
 
-        If the task is WAITING, they count as unmet, and its upstream tasks are queued to be read in case they already
-        finished. In any other state, they count as met.
+        They are unmet only if the task is WAITING. Its upstream tasks are then checked, in case they already finished.
         """
         for condition in after:
             self._conditions.add(_pack(condition, task_id))
@@ -122,10 +121,7 @@ class Dependencies:
         self._lifecycle.has_dependents = True
 
     def on_retried(self, array: bytes, now: float) -> None:
-        """Make the tasks that run `--after` a sweep also wait for its new retry, unless they were already released.
-
-        `array` is the ID of the retried array. Only a dependent with another unmet condition is still waiting.
-        """
+        """Make the dependents of a retried sweep wait for it again, if they still have another unmet condition."""
 
         def reopen(arrays: dict[bytes, TaskRow], now: float) -> None:
             for upstream in arrays:
@@ -138,10 +134,9 @@ class Dependencies:
             read_arrays(self._context, [array], reopen, now)
 
     def end_tick(self, now: float) -> None:
-        """At the end of a tick, process new and finished tasks, and release or cancel their dependents.
+        """Process new and finished tasks, and release or cancel their dependents.
 
-        At most DEPENDENTS_PER_TICK dependents are notified, so that a large fan-out does not block the event loop. The
-        states of upstream tasks that are not in memory are read from the database after the commit.
+        At most DEPENDENTS_PER_TICK dependents are notified, so that a large fan-out does not block the event loop.
         """
         if self._missing_upstreams and self._standbys.has_all_commits(now):
             self._upstreams_to_read |= self._missing_upstreams
@@ -166,11 +161,7 @@ class Dependencies:
         self._context.read(lambda call: ReadStates(call, ids), partial(self._on_states_read, ids))
 
     def _on_task_changed(self, task: Task, now: float) -> None:
-        """Update dependency tracking after a task changed.
-
-        An unfinished task's `--after` conditions are registered. A finished task's are dropped, and the tasks that
-        depend on it are notified.
-        """
+        """Register an unfinished task's conditions. For a finished task, drop them and notify its dependents."""
         after = () if is_array_task(task.id) else task.spec.after
         if task.id in self._lifecycle.tasks:
             self.register(task.id, task.state, after)
@@ -188,11 +179,7 @@ class Dependencies:
             self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
-        """Apply the states of upstream tasks that were read from disk to the tasks that depend on them.
-
-        Unfinished ones are reported by the lifecycle when they finish. A task without a row is read again if it changed
-        during the read, and may otherwise have been purged.
-        """
+        """Process the states read for upstream tasks. The lifecycle reports unfinished ones when they finish."""
         for task_id in ids:
             state = event.states.get(task_id)
             if state is not None:
@@ -216,10 +203,9 @@ class Dependencies:
             self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
-        """Continue resolving a dependency on the finished array `upstream`, given the `rows` of its sweep's arrays.
+        """Wait for any unfinished retry in a finished upstream array's sweep, or else read the sweep's outcome.
 
-        The dependency covers the whole sweep, so wait for any unfinished retry; otherwise read the sweep's final state.
-        If some arrays no longer exist, the upstream counts as missing.
+        `rows` are the sweep's arrays. If some no longer exist, the upstream counts as missing.
         """
         sweep = Sweep(upstream, rows) if upstream in rows else None
         if sweep is not None and sweep.unfinished:
@@ -241,10 +227,7 @@ class Dependencies:
             self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
-        """Handle a dependency on a task that is not in the database, by treating that task as purged.
-
-        The decision is postponed while a disconnected scheduler may still have the task's row.
-        """
+        """Treat an upstream task without a row as purged, unless an unsynced scheduler may still have the row."""
         if self._standbys.has_all_commits(now):
             self._finished_upstreams.append(_FinishedUpstream(upstream, PURGED, None))
         else:

@@ -25,11 +25,7 @@ class DeviceLayout:
     """
 
     def __init__(self, offered: DeviceNames, reported: Mapping[AttemptKey, DeviceNames], tasks: Iterable[Task]) -> None:
-        """Work out which of a worker's `offered` devices, such as GPUs, each of its tasks uses.
-
-        The assignments that the worker has `reported` are used as they are. For the other tasks, the worker's choice is
-        predicted.
-        """
+        """Map a worker's tasks to its `offered` devices: as `reported`, or else by predicting its choice."""
         self.loads = DeviceLoads(offered)
         self.devices: dict[Task, DeviceNames] = {}
         self.has_waiting_tasks = False
@@ -48,10 +44,7 @@ class DeviceLayout:
                 self._add(task, picked)
 
     def loads_for(self, tasks: Iterable[Task]) -> DeviceLoads:
-        """Return how much of each GPU or other device would be in use if only these tasks kept running.
-
-        Preemption uses this to see whether stopping the others would make a waiting task fit.
-        """
+        """Return the device loads if only these tasks remained, each on its current devices."""
         loads = DeviceLoads(self._offered)
         for task in tasks:
             if task in self.devices:
@@ -59,10 +52,7 @@ class DeviceLayout:
         return loads
 
     def loads_with(self, scheduling_class: SchedulingClass) -> DeviceLoads:
-        """Predict the load on each of the worker's devices, such as GPUs, after adding one task of this class.
-
-        If the task does not fit, the result is the current load. The layout itself is not modified.
-        """
+        """Return the device loads with one more task of this class, or the current loads if it does not fit."""
         loads = self.loads_for(self.devices)
         amounts = dict(scheduling_class.needs)
         loads.add(amounts, loads.pick(amounts) or {})

@@ -49,11 +49,10 @@ class Dispatch:
                 self.recall(worker, tasks)
 
     def recall_overdue(self, now_utc: float) -> float | None:
-        """Take back prefetched tasks that have been queued on a worker for too long without starting.
+        """Recall the prefetched tasks that have waited on a worker for too long.
 
-        Their class's mean run time is reset, which disables its prefetching until it has run again, so they wait at the
-        leader, in the right order. Returns the seconds until the next task is overdue, or None if no task is waiting at
-        a worker.
+        Their class is not prefetched until it has run again, so they wait at the leader, in the right order. Returns
+        the seconds until the next task is overdue, or None if no task is waiting on a worker.
         """
         next_s = inf
         for worker in self._registry:
@@ -113,10 +112,7 @@ class Dispatch:
         self._context.outbox.send(worker.node_id, Run(self._context.term, tuple(batch)))
 
     def recall(self, worker: KnownWorker, tasks: list[Task]) -> None:
-        """Ask a worker to give up tasks that are queued on it, so that they can be placed again.
-
-        The worker ignores those that have already started.
-        """
+        """Recall these tasks from the worker, to place them again. It ignores those that have already started."""
         if not tasks or not worker.is_connected:
             return
         for task in tasks:

@@ -52,10 +52,9 @@ class DownloadsAhead:
         return _per_task_archives(later)
 
     def _next_waiting_task(self, array: bytes, sweep: _SweepDownloads) -> Task | None:
-        """Return the next array task whose input a worker could download in advance, or None.
+        """Advance `sweep.last_index` to the next array task awaiting its first attempt, and return that task.
 
-        That is the first one after `sweep.last_index` that awaits its first attempt. The search advances that cursor,
-        and gives up after MISSING_MAX indexes that are not in memory.
+        Returns None after MISSING_MAX indexes that are not in memory.
         """
         missing = 0
         for index in range(sweep.last_index + 1, ARRAY_INDEX_MAX + 1):
@@ -99,10 +98,7 @@ class DownloadsAhead:
         return task is not None and task.state is QUEUED and not task.record.attempts
 
     def tick(self) -> None:
-        """Forget which workers downloaded inputs in advance for tasks that are no longer queued for a first attempt.
-
-        Finished arrays are dropped entirely.
-        """
+        """Drop finished arrays, and tasks that are no longer queued for their first attempt."""
         for array, sweep in list(self.sweeps.items()):
             sweep.workers = {
                 task_id: node_id for task_id, node_id in sweep.workers.items() if self._is_waiting(task_id)

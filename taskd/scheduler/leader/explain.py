@@ -86,12 +86,14 @@ class WaitReason(Struct, frozen=True):
 
 
 def explain(scheduler: Scheduler, task: Task) -> WaitReason:
-    """Explain why this unfinished task has not advanced. Reasons: BeginTime, Dependency, ArrayTasks, Backoff,
-    NoHandler, NoMatchingNode, WorkerClosed, Resources, MayHaveRun, QueuePaused, QueueFull, QueueRate, Limit, Share,
-    Priority, Starting, Reservation, WorkerReserved, WorkerExcluded, FailedThere, CannotStart, NoProgram, Deadlock,
-    Assigned, Setup, Running, Blocked, Delivery, Cancelling, WorkerAway, Memory, UserMax, Preemption, Preempting,
-    StateElsewhere,
-    MayStillRun. An open array has the reason of its first waiting task, or else ArrayTasks."""
+    """Explain why this unfinished task has not advanced.
+
+    Reasons: BeginTime, Dependency, ArrayTasks, Backoff, NoHandler, NoMatchingNode, WorkerClosed, Resources, MayHaveRun,
+    QueuePaused, QueueFull, QueueRate, Limit, Share, Priority, Starting, Reservation, WorkerReserved, WorkerExcluded,
+    FailedThere, CannotStart, NoProgram, Deadlock, Assigned, Setup, Running, Blocked, Delivery, Deliveries, Cancelling,
+    WorkerAway, Memory, UserMax, Preemption, Preempting, StateElsewhere, MayStillRun. An open array has the reason of
+    its first waiting task, or else ArrayTasks.
+    """
     if task.state is TaskState.WAITING and scheduler.leader is not None:
         return WaitReason("Dependency", scheduler.leader.dependencies.wait_text(task.id))
     if task.state is TaskState.OPEN and scheduler.leader is not None:
@@ -153,7 +155,7 @@ def _with_last_rejection(scheduler: Scheduler, task: Task, wait_reason: WaitReas
 
 
 def _explain_array(scheduler: Scheduler, arrays: Arrays, array: Task) -> WaitReason:
-    """Explain a started, unfinished array for `taskd explain`: its progress, and why its next task is waiting."""
+    """Explain an open array: its progress, and the reason of its first waiting task."""
     text = arrays.progress_text(array.id)
     first = arrays.first_waiting(array.id)
     if first is None:
@@ -238,10 +240,9 @@ def _deadlock_text(scheduler: Scheduler, task: Task | None) -> str:
 
 
 def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task: Task | None = None) -> WaitReason:
-    """Explain why a scheduling class's tasks are still queued even though they are ready to run.
+    """Explain why a scheduling class's ready tasks are waiting.
 
-    The result includes how each worker fits them. The queue position is slow to compute, so it is set only if a
-    specific `task` is given.
+    The queue position is slow to compute, so it is set only if `task` is given.
     """
     workers = sorted(scheduler.registry, key=lambda worker: worker.node_id)
     no_files_text = (
@@ -274,11 +275,7 @@ def explain_ready(scheduler: Scheduler, scheduling_class: SchedulingClass, task:
 def _queue_position(
     scheduler: Scheduler, task: Task, scheduling_class: SchedulingClass, connected: list[KnownWorker]
 ) -> int | None:
-    """Count the ready tasks that are ahead of this one, to tell the user why it is waiting.
-
-    Tasks that no connected worker can run do not count. With fair share, neither do other owners' tasks at the same
-    queue priority.
-    """
+    """Count the ready tasks that are ahead of this one."""
     policy = scheduler.registry.policy
 
     def compare(other: SchedulingClass) -> int:
@@ -465,10 +462,9 @@ def _excluded_gpus_text(workers: list[KnownWorker], scheduling_class: Scheduling
 def _explain_rules(
     rules: PlacementRules, task: Task, capable: list[KnownWorker], position: int | None, fits: tuple[WorkerFit, ...]
 ) -> WaitReason | None:
-    """Explain why a task waits although workers could run it: a reservation for it, or a placement rule.
+    """Explain a wait caused by a reservation for this task or by a placement rule, or return None.
 
-    Returns None if neither applies. `capable` are the workers that could run it when idle, `position` is the number of
-    ready tasks ahead of it, and `fits` is the per-worker detail to include.
+    `capable` are the workers that could run the task when idle.
     """
     rule_by_worker = _blocking_rules(rules, task, capable)
     reserved = rules.reservations.worker_for(task)
@@ -519,10 +515,7 @@ def _explain_rules(
 def _fits_under_rules(
     fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
 ) -> tuple[WorkerFit, ...]:
-    """Amend the per-worker verdicts in a waiting task's explanation with the effects of placement rules.
-
-    A worker does not fit if a rule excludes it, or if it is `reserved` for the task and still running other tasks.
-    """
+    """Mark workers as not fitting if a placement rule excludes them or they are being emptied for the task."""
     texts = {worker.node_id: _RULE_TEXTS[rule] for worker, rule in rule_by_worker.items()}
     if reserved is not None:
         texts[reserved.node_id] = "is being emptied for it"
@@ -638,11 +631,7 @@ def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, ca
 
 
 def _worker_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> WorkerFit:
-    """Return one worker's entry in the explanation of a waiting task: whether the task fits there, or why not.
-
-    It also says whether the task would run as its owner. `no_files_text` is the reason to give if the worker cannot
-    reach the leader's file server.
-    """
+    """Check whether such a task fits this worker now, and whether it would run there as its owner."""
     offer = worker.offer
     runs_as_owner = offer.labels.get(SUBMITTERS_LABEL) == "yes" or offer.task_user == scheduling_class.owner
     fit = _capacity_fit(worker, scheduling_class, no_files_text)
@@ -650,10 +639,7 @@ def _worker_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files
 
 
 def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> WorkerFit:
-    """Check whether a worker could start a task of this class now, or ever, and say why for `taskd explain`.
-
-    `no_files_text` is the reason to give if the worker cannot reach the leader's file server.
-    """
+    """Check whether this worker could start such a task now, or ever, with a human-readable reason."""
     offer = worker.offer
     unable_reason = _unable_reason(worker, scheduling_class, no_files_text)
     if not worker.is_connected:
@@ -720,10 +706,10 @@ def _fragmentation_text(worker: KnownWorker, scheduling_class: SchedulingClass) 
 
 
 def _unable_reason(worker: KnownWorker, scheduling_class: SchedulingClass, no_files_text: str) -> str:
-    """Explain why the worker could not run such a task even when idle. Empty if it could.
+    """Explain why the worker could not run such a task even when idle.
 
-    This mirrors the rules of `KnownWorker.could_run`, most helpful first. Excluded GPUs count as present.
-    `no_files_text` is the reason to give if the worker cannot reach the leader's file server.
+    Empty if it could. This mirrors the rules of `KnownWorker.could_run`, most helpful first. Excluded GPUs count as
+    present.
     """
     offer = worker.offer
     if scheduling_class.type not in worker.types:

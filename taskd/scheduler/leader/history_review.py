@@ -33,10 +33,7 @@ class HistoryReview:
     def __init__(
         self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float
     ) -> None:
-        """Begin a pass that removes the retention marks of tasks that are too old or over their owner's quota.
-
-        A mark exempts a finished task from purging. The age cutoffs are fixed here for the whole pass.
-        """
+        """Begin a review pass. The age cutoffs are fixed here for the whole pass."""
         settings = context.settings
         self._context = context
         self._is_merging = is_merging
@@ -55,10 +52,9 @@ class HistoryReview:
         return not self._remaining_marks and not self._to_unmark
 
     def step(self, then: Callable[[float], None], now: float) -> None:
-        """Do one batch of the pass that releases old or over-quota finished tasks for purging, then call `then`.
+        """Advance the review by one batch, then call `then`.
 
-        A batch either removes the retention marks that were queued for removal, or checks the next page of retained
-        tasks.
+        A batch either removes queued retention marks or checks the next page of retained tasks.
         """
         if self._to_unmark:
             self._unmark_batch(then, now)
@@ -68,10 +64,9 @@ class HistoryReview:
         self._context.read(lambda call: ReadRetained(call, notability, before), partial(self._on_page, then))
 
     def _on_page(self, then: Callable[[float], None], page: RetainedRead, now: float) -> None:
-        """Check a page of tasks that are exempt from purging, queue those that lose the exemption, and call `then`.
+        """Queue the tasks and sweeps in `page` that should lose their retention mark, then call `then`.
 
-        A task or sweep loses this retention mark when it is a year old or exceeds its owner's row quota. Sweeps need
-        additional reads, so the page is truncated after BATCH_ROWS arrays.
+        Sweeps need additional reads, so the page is truncated after BATCH_ROWS arrays.
         """
         rows = [row for row in page.rows if 0 < row.finished_s < self._counted_before_utc]
         array_ids = [row.id for row in rows if is_array(row.id)]
@@ -97,18 +92,14 @@ class HistoryReview:
         read_arrays(self._context, array_ids, on_arrays, now)
 
     def _check_task(self, row: RetainedRow) -> None:
-        """Count a task against its owner's history quota, or release it for purging if it is too old or over quota.
-
-        It is released by queuing the removal of its retention mark, which is what exempts a finished task from purging.
-        """
+        """Queue a task to become purgeable if it has expired or exceeds its owner's history quota."""
         if self._is_expired(row) or not self._charge_quota(row.owner, 1):
             self._to_unmark.append({row.id: row.commit_id})
 
     def _check_sweep(self, sweep: Sweep, task_counts: dict[bytes, int]) -> None:
         """Queue a sweep to become purgeable if all its arrays have expired, or it exceeds its owner's row quota.
 
-        Its arrays (the first run and the retries) then lose their retention marks together. A sweep with an unfinished
-        or recently finished array is left alone. `task_counts` is keyed by array ID.
+        A sweep with an unfinished or recently finished array is left alone. `task_counts` is keyed by array ID.
         """
         arrays = [part.row for part in sweep.arrays]
         self._checked_arrays.update(row.id for row in arrays)
@@ -133,10 +124,9 @@ class HistoryReview:
         return True
 
     def _unmark_batch(self, then: Callable[[float], None], now: float) -> None:
-        """Make the next batch of `_to_unmark` purgeable by clearing its retention marks, then call `then`.
+        """Remove the retention mark from the next batch of queued tasks and sweeps, then call `then`.
 
-        A mark keeps a finished task in the history. Each group is one task or all arrays of a sweep. A group that
-        changed after being checked is left for the next review.
+        Any that changed after being checked are left for the next review.
         """
         groups = [self._to_unmark.popleft() for _ in range(min(BATCH_ROWS, len(self._to_unmark)))]
 

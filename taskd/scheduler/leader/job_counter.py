@@ -28,7 +28,6 @@ def with_job_number(new: NewTask, scheduler: SchedulerContext, now_utc: float) -
 def _scheduler_index(scheduler: SchedulerContext) -> int:
     """Return this scheduler's index among all known schedulers (connected or not), ordered by node ID.
 
-    The index is the last digit of the Slurm job numbers that it assigns, so partitioned leaders never assign the same
-    one.
+    The index is the last digit of a job number, so partitioned leaders never assign the same number.
     """
     return sum("scheduler" in row.roles and row.node_id < scheduler.node.node_id for row in scheduler.nodes.values())

@@ -42,11 +42,6 @@ class LateResults:
         acknowledged: defaultdict[int, list[AttemptKey]],
         on_finished: Callable[[int, Finished, float], None],
     ) -> None:
-        """Set up the handling of results from attempts that are no longer their task's active attempt.
-
-        `acknowledged` collects the attempts to acknowledge, by worker. `on_finished` is called again for a result whose
-        task first had to be loaded from disk.
-        """
         self._context = context
         self._outbox = context.outbox
         self._lifecycle = lifecycle
@@ -89,10 +84,7 @@ class LateResults:
             self._load_and_process(sender, not_in_memory, now)
 
     def _acknowledge(self, sender: int, key: AttemptKey) -> None:
-        """Queue the acknowledgment of a late result, so that the worker `sender` stops resending it.
-
-        A result is late if its attempt is not the task's active one, for example because another leader dispatched it.
-        """
+        """Queue the acknowledgment of a late result, so that the worker `sender` stops resending it."""
         self._to_acknowledge[sender].append(key)
         self._stats.late_results += 1
         if (worker := self._registry.get(sender)) is not None:

@@ -390,11 +390,9 @@ class Leader:
                 self.outbox.send(worker.node_id, msg.DownloadAhead(self.term, archives))
 
     def on_finished(self, sender: int, message: msg.Finished, now: float) -> None:
-        """Record the outcomes of attempts that a worker reports as finished, and free their capacity.
+        """Record the results of a worker's finished attempts, and free their capacity.
 
-        Outcomes of attempts that are no longer active, such as those presumed lost, are handled as late results.
-        Outcomes are acknowledged once the changes are durable, unless they depend on rows that have not been merged
-        yet.
+        Results are acknowledged once the changes are durable, unless they depend on rows that have not been merged yet.
         """
         worker = self._connected_worker(sender)
         if worker is None:
@@ -491,10 +489,7 @@ class Leader:
         self._link_originals(event, rows, now)
 
     def _link_originals(self, event: ev.Submitted, rows: dict[bytes, msg.TaskRow], now: float) -> None:
-        """For each newly submitted retry, record its ID in the task that it retries.
-
-        `rows` holds the stored rows of those original tasks, for the ones that are no longer in memory.
-        """
+        """Record the ID of each submitted retry in its original task, which is in memory or in `rows`."""
         for new in event.tasks:
             task = self.lifecycle.tasks.get(new.spec.retry_of)
             row = rows.get(new.spec.retry_of)
@@ -550,8 +545,7 @@ class Leader:
     def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
         """Force these tasks to stop, because a user cancelled them a second time. Arrays expand to their tasks.
 
-        Connected workers are told to cut the stop short. If a disconnected worker is only being awaited for its long
-        tasks (the extended grace period), its cancelled attempts are declared lost immediately.
+        If a disconnected worker is in its extended grace period, its cancelled attempts are declared lost immediately.
         """
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task in cancelled:
@@ -690,10 +684,9 @@ class Leader:
     # -- Merging with other leaders ------------------------------------------------------------------------------------
 
     def _array_task_capacity(self, owner: str) -> int | None:
-        """Return how many more rows the leader may create now for the tasks of `owner`'s arrays.
+        """Return how many array tasks may be materialized for `owner` now.
 
-        Returns None (not known yet) while rows from another scheduler are being merged, because that may add array
-        tasks.
+        Returns None (unknown) during a merge, which may add array tasks.
         """
         if self.merger.is_busy:
             return None
@@ -702,11 +695,7 @@ class Leader:
         return self.admission.array_task_capacity(owner)
 
     def _on_merged(self, now: float) -> None:
-        """After merging another scheduler's rows, reconcile the attempts that it dispatched while it was leader.
-
-        A disconnected worker that turns out to have attempts gets a grace period to return before they are declared
-        lost.
-        """
+        """After merging another scheduler's rows, reconcile the attempts that it dispatched while it was leader."""
         self._record_scheduler_sync(now)  # The other scheduler may have removed some schedulers.
         for worker in self.registry:
             self._reconciler.reconcile_attempts(worker, tuple(worker.foreign_attempts), now)

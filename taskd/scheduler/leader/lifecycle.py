@@ -119,11 +119,11 @@ class TaskLifecycle:
         self.has_dependents = True
 
     def _resolve_merged(self, task: Task, now_utc: float) -> None:
-        """Prevent a task from rerunning if merging two leaders' rows left it queued although it must not run again.
+        """Prevent a task from rerunning if a merge left it without an active attempt and it must not get another.
 
-        If one leader stored a cancellation while the attempt finished under another, the task is cancelled now. Open
-        arrays are skipped, because an array finishes only after its tasks do. The merge also closes attempts regardless
-        of `on_lost`, so a task with `on_lost="fail"` whose attempt was lost is deferred instead of dispatched.
+        One leader may have stored a cancellation while the attempt finished under another. Open arrays are skipped,
+        because an array finishes only after its tasks do. The merge itself also closes attempts, regardless of
+        `on_lost`.
         """
         if task.key is None and task.record.cancel_requested and task.state is not OPEN:
             self.finish(task, CANCELLED, now_utc)
@@ -404,10 +404,9 @@ class TaskLifecycle:
         self.finish(task, SUCCEEDED, now_utc)
 
     def record_late_result(self, task: Task, result: AttemptEnded, worker: int) -> None:
-        """Add the result of an attempt that was already given up on to the task's history.
+        """Record the result of an attempt that no longer determines the task's state, such as one declared lost.
 
-        For example, its worker reconnected after the attempt was declared lost. The task's state does not change, but
-        the attempt's snapshot is recorded unless a later attempt has one.
+        Its snapshots are recorded too, unless a later attempt has any.
         """
         attempts = task.record.attempts
         late = task.attempt(result.key)

@@ -48,11 +48,9 @@ class SweepMemoryUsage(Struct):
     measured_tasks: dict[bytes, Task] = {}
 
     def on_success(self, peak: int) -> None:
-        """Update an array's memory estimate after one of its tasks succeeded with this `peak`, in bytes.
+        """Record a successful task's peak memory, drop any OOM margin, and start a new period in `recent_peaks`.
 
-        The estimate is the maximum of `recent_peaks`, a sliding window that advances by one slot per success, so old
-        peaks and OOM kills age out. The new slot starts at the second-largest size among the running tasks, because the
-        largest may be an outlier.
+        The period starts at the second-largest size among the running tasks, because the largest may be an outlier.
         """
         self.killed_bytes = 0
         self.succeeded_bytes = max(self.succeeded_bytes, peak)
@@ -82,10 +80,9 @@ class MemoryEstimator:
         return task_estimate if sweep is None else max(task_estimate, sweep.killed_bytes, *sweep.recent_peaks)
 
     def _bytes_after_oom(self, task: Task) -> int:
-        """Return the memory that placement must keep free for a previously OOM-killed task, or 0 if it never was.
+        """Return the memory to keep free for a previously OOM-killed task, or 0 if it never was killed.
 
-        The amount stored at the kill includes a safety margin. That is dropped once another task of the sweep has
-        succeeded at a similar size.
+        The stored amount includes a margin, which is dropped once another task of the sweep succeeds at a similar size.
         """
         required_bytes = task.record.memory_bytes
         if not required_bytes or task.needs_whole_machine:
@@ -167,10 +164,7 @@ class MemoryEstimator:
             self._record_size(task, size)
 
     def _record_size(self, task: Task, size: int) -> None:
-        """Record a task's measured memory use in bytes, to estimate its own and its sweep's needs for placement.
-
-        A task that is small, or has reserved its memory with `--memory`, needs no estimate.
-        """
+        """Record a task's measured memory use for estimates, unless it is small or specifies `--memory`."""
         if size < SIGNIFICANT_MEMORY_BYTES or task.spec.memory_bytes:
             task.measured_bytes = 0
             return
@@ -244,10 +238,9 @@ class MemoryEstimator:
 
 
 def _with_margin(size: int, worker_bytes: int) -> int:
-    """Estimate the memory for a task's next attempt after it was OOM-killed at `size` bytes.
+    """Add a safety margin to `size`: double it, but go at most halfway to the worker's total memory.
 
-    Double it, but go at most halfway to `worker_bytes`, the worker's total memory. Without the cap, a mere guess could
-    make the task wait for every long task on the worker to finish.
+    Without the cap, a mere guess could make the task wait for every long task on the worker to finish.
     """
     return min(max(2 * size, SIGNIFICANT_MEMORY_BYTES), (size + worker_bytes) // 2, worker_bytes)
 

@@ -35,8 +35,7 @@ def _place_first(
 ) -> tuple[Task, KnownWorker] | None:
     """Assign the class queue's first `notify` task to the worker that has the fewest, and return both.
 
-    Workers where it recently failed come last. If a limit blocks it or no worker can take it, park the queue and return
-    None.
+    If a limit blocks it or no worker can take it, park the queue and return None.
     """
     scheduling_class = class_queue.scheduling_class
     if limit := registry.policy.blocking_limit(scheduling_class):

@@ -22,10 +22,9 @@ class Parents:
         self._children = task_cache.counts.children
 
     def ancestors(self, task: Task) -> list[Task]:
-        """Return the task that submitted this one, that task's submitter, and so on, as long as each is running.
+        """Return the task's ancestors, nearest first, stopping at the first that has no active attempt.
 
-        Placement needs them because they may hold their slots while they wait for this task. Ancestors may have any
-        owner.
+        Ancestors may have any owner.
         """
         ancestors: list[Task] = []
         parent = self._tasks.get(task.spec.parent)
@@ -35,9 +34,9 @@ class Parents:
         return ancestors
 
     def running_on(self, worker: KnownWorker) -> list[Task]:
-        """Return the tasks running on this worker that have submitted tasks (children) that are still unfinished.
+        """Return the tasks running on this worker that have unfinished children with the same owner.
 
-        Such a task may be holding its slot while it waits for them. Only children with the same owner count.
+        Such a task may be holding its slot while it waits for them.
         """
         if not self._children:
             return []

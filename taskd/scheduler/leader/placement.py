@@ -104,11 +104,7 @@ class _Candidate(Struct, order=True):
 
     @classmethod
     def for_worker(cls, worker: KnownWorker, scheduling_class: SchedulingClass, load: float) -> _Candidate:
-        """Build a worker's sort key for placing a task of this class; the smallest wins.
-
-        Workers that can start the task immediately come first, then those whose GPUs it would not waste, then the least
-        loaded. `load` is the worker's load including that task.
-        """
+        """Rank a worker for a task of this class. `load` is the worker's load including that task."""
         is_busy = load > FULL_LOAD
         wastes_gpus = not is_busy and "gpus" in worker.offer.capacity and not scheduling_class.needs_gpus
         last_placement = scheduling_class.last_placements.get(worker.node_id, 0)
@@ -172,11 +168,7 @@ class _Round:
     # -- Task order ----------------------------------------------------------------------------------------------------
 
     def _make_item(self, class_queue: ClassQueue, group: _WorkerGroup) -> _RoundItem:
-        """Build the heap item that decides when a class queue's first task gets its turn in this placement round.
-
-        Items sort by queue priority, then the owner's fair share, then the task's priority and age. `group` holds the
-        workers to try.
-        """
+        """Build a class queue's heap item from its first task. `group` holds the workers to try."""
         rank = class_queue.head()
         assert rank is not None
         priority = self._policy.priority(class_queue.scheduling_class)
@@ -199,9 +191,9 @@ class _Round:
         return load_max(scheduling_class, self._prefetch_s, self._prefetch_max)
 
     def _advance(self, item: _RoundItem) -> None:
-        """Reorder this round's heap of class queues after the top queue's first task was removed.
+        """Reposition the current class queue after its first task was removed, or drop it if it is empty.
 
-        An empty queue is dropped from the heap. Any worker reservation for that task is released.
+        Any reservation for that task is released.
         """
         self._rules.reservations.release(item.class_queue)
         rank = item.class_queue.head()
@@ -213,18 +205,15 @@ class _Round:
             heapreplace(self._heap, item)
 
     def _park(self, item: _RoundItem, limit: Blocker) -> None:
-        """Stop trying to place a scheduling class's tasks, in this round and later ones, until `limit` is lifted.
-
-        `limit` is what blocks them all: a full or paused queue, a quota, or the absence of any suitable worker.
-        """
+        """Skip the current class queue, in this round and later ones, until `limit` no longer blocks it."""
         self._queue.park(item.class_queue, limit)
         heappop(self._heap)
 
     def _skip(self, item: _RoundItem) -> None:
-        """Drop the current class queue from this placement round because no worker has capacity for it.
+        """Drop the current class queue from this round and mark it stuck, because no worker has capacity for it.
 
-        The queue is marked stuck, so it is retried only on workers that gain capacity. To keep later tasks from
-        starving it, it may reserve a worker, and they are not prefetched to the slots it is waiting for.
+        To prevent starvation, it may reserve a worker, and later tasks are not prefetched to the slots it is waiting
+        for.
         """
         limit = FULL_LOAD if item.needs_free_slot else item.load_limit
         limit_before = self._queue.prefetch_load_max
@@ -270,10 +259,9 @@ class _Round:
         return None
 
     def _try_to_place(self, item: _RoundItem, best: _Candidate) -> Task | None:
-        """Assign the first queued task of a scheduling class to its `best` candidate worker, and return the task.
+        """Assign the class queue's first task to `best` and return the task.
 
-        If that is not allowed, return None after dropping the candidate, or moving the task to a side queue so that it
-        does not block the rest of its class.
+        If that is not allowed, drop the candidate or move the task to a side queue, and return None.
         """
         task = item.class_queue.first()
         assert task is not None
@@ -316,8 +304,7 @@ class _Round:
     def _would_starve_earlier_task(self, item: _RoundItem, worker: KnownWorker) -> bool:
         """Whether adding an async handler call to this full worker would starve a task that should run first.
 
-        Concurrent calls share one slot. If new ones kept joining, that slot would never become free for a task that
-        needs all of it.
+        Concurrent calls share a slot, so overlapping calls could hold it forever.
         """
         is_concurrent_call = worker.slot_parts_for(item.class_queue.scheduling_class) > 0
         if not is_concurrent_call or worker.slots_taken < worker.offer.slots:
@@ -393,10 +380,7 @@ class _WorkerGroup:
 
 
 def _unpark_for_new_offers(queue: ReadyQueue, registry: WorkerRegistry) -> None:
-    """Return to scheduling the tasks that no worker could run, if a new or reconfigured worker now can.
-
-    Their class queues were parked, which means that placement skips them.
-    """
+    """Unpark the class queues that had no suitable worker, if a new or changed worker could run them."""
     for worker in registry.with_new_capacity.values():
         if worker.has_new_offer:
             worker.has_new_offer = False

@@ -64,10 +64,10 @@ class PlacementRules:
         self._now = -inf  # the time of the last tick; monotonic
 
     def blocking_rule(self, task: Task, worker: KnownWorker, load_limit: float = 1.0) -> PlacementRule | None:
-        """Return the rule that excludes this task from this worker, or None if it may be placed there.
+        """Return the rule that excludes this task from this worker, if any.
 
-        `load_limit` is the highest worker load at which the task's class may be assigned (`load_max`): 1 means that it
-        must start immediately, and more allows prefetching. It limits backfilling on a reserved worker.
+        `load_limit` is the highest load that the task's class allows; above 1 means prefetching. It limits backfilling
+        on a reserved worker.
         """
         if rule := self._excluded_workers(task, (worker,)).get(worker.node_id):
             return rule
@@ -78,10 +78,9 @@ class PlacementRules:
         return None
 
     def _excluded_workers(self, task: Task, workers: Iterable[KnownWorker]) -> dict[int, PlacementRule]:
-        """Return the workers that would not get the task even if idle, as a map from node ID to the excluding rule.
+        """Return the workers that would not get the task even if idle, as a map from node ID to rule.
 
-        If a `resume` task waits for the worker that has its latest state, all others are excluded. `workers` are only
-        checked for too many pending result uploads, so the result may include others.
+        `workers` applies only to the delivery limit check, so the result may include other workers.
         """
         if (awaited := self.awaited_worker(task)) is not None:
             excluded = {worker.node_id: PlacementRule.STATE for worker in self._registry if worker is not awaited}
@@ -99,11 +98,11 @@ class PlacementRules:
         return excluded
 
     def awaited_worker(self, task: Task) -> KnownWorker | None:
-        """Return the worker that a `resume` task should wait for because its saved state is there, or None.
+        """Return the worker whose directory a `resume` task is waiting for, if that worker could run the task.
 
-        A worker with the only copy of the latest state is awaited, for up to REBOOT_S_MAX if it goes offline. A task
-        that is rolling back to an older snapshot merely prefers the worker with the abandoned newer directory, which
-        then protects that directory from eviction. A worker that could not run the task is never awaited.
+        A worker with the only copy of the state is awaited for up to REBOOT_S_MAX after it goes offline. A task that
+        falls back to an older snapshot merely prefers the worker with the abandoned state, because that worker then
+        protects the displaced directory.
         """
         if not task.spec.resumes:
             return None
@@ -140,11 +139,10 @@ class PlacementRules:
         return excluded
 
     def _is_breaker_peer(self, task: Task, worker: KnownWorker) -> bool:
-        """Whether this worker is a real alternative for the task, which can justify ejecting a failing worker.
+        """Whether the circuit breaker may count this worker as an alternative to a failing one for this task.
 
-        The circuit breaker compares failure counts only with such peers. A worker that is busy with other work does not
-        count for calls, which never wait for it. It does for a sweep, because a delay is better than losing the sweep
-        to a broken worker.
+        Calls never wait for a worker that is busy with other work. A sweep does, because a delay is better than losing
+        the sweep to a broken worker.
         """
         assert task.scheduling_class is not None
         if worker.node_id in self.rejections.workers_missing_prerequisite(
@@ -159,8 +157,7 @@ class PlacementRules:
     def _has_only_parents(self, task: Task, worker: KnownWorker) -> bool:
         """Whether this task has a running parent, and only parent tasks use memory on this worker.
 
-        A parent is a task that submitted other tasks and may be waiting for them. Its memory is then never freed until
-        they run, so the task may start even when memory is low.
+        If so, the task may start even when memory is low, because the parents may be waiting for their children.
         """
         ancestors = self.parents.ancestors(task)
         if not ancestors:
@@ -194,10 +191,9 @@ class PlacementRules:
         return Restriction(group, history, ancestor_workers, estimate > 0, task.record.memory_bytes.bit_length())
 
     def _placement_history(self, task: Task) -> PlacementHistory | None:
-        """Return the workers that a task must avoid or wait for because of its earlier attempts, or None if none.
+        """Return the workers that a task avoids or waits for because of its earlier attempts, or None.
 
-        A task avoids workers where it had problems, and waits for the one worker that has its newest saved state. Tasks
-        with different histories get separate queues, so that a blocked one does not hold up the others.
+        Tasks with different histories go to separate side queues, to avoid head-of-line blocking.
         """
         if (awaited := self.awaited_worker(task)) is not None:
             return PlacementHistory(
@@ -261,10 +257,9 @@ class PlacementRules:
                 )
 
     def review(self, now_utc: float) -> None:
-        """Release outdated worker reservations, and let blocked tasks try again if a placement rule has changed.
+        """Release outdated reservations, and retry blocked workers if a reservation, breaker or backoff changed.
 
-        The rules that can change are reservations, circuit breakers and start backoffs. Called before and after each
-        placement round.
+        Called before and after each placement round.
         """
         self.now_utc = now_utc
         self.reservations.release_outdated()

@@ -29,7 +29,6 @@ class SchedulingPolicy:
     """Tracks the usage of active attempts, and decides which tasks may start alongside them."""
 
     def __init__(self) -> None:
-        """Start with fair share on, no queue or per-user limits, and no recorded usage."""
         self.is_fair = True  # whether the owner with the lowest usage goes first
         self.user_max: dict[str, int] = {}  # by resource, in milli-units
         self._has_preemption = False
@@ -132,10 +131,9 @@ class SchedulingPolicy:
         return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
-        """Predict the owner's dominant resource share if attempts were started or stopped, to evaluate a preemption.
+        """Return what `share` would be with `changes` added to the active attempt counts, to evaluate a preemption.
 
-        `changes` maps scheduling classes to the change in their number of active attempts. Classes of other owners are
-        ignored.
+        Classes of other owners are ignored.
         """
         used = Counter(self.usage_by_owner.get(owner))
         whole_workers = self._exclusive_attempts[owner]

@@ -131,9 +131,8 @@ class Preemption:
     # -- Fair-share preemption -----------------------------------------------------------------------------------------
 
     def _preempt_for_starved_task(self, stoppable: dict[KnownWorker, list[Task]], now_utc: float) -> None:
-        """Preempt running tasks to make room for one waiting task whose owner has less than their fair share.
+        """Free capacity for one starved task on the worker that needs the fewest victims, and reserve that worker.
 
-        Of the workers searched, the one that needs the fewest victims is chosen, and reserved for that task.
         `stoppable` lists each worker's preemptible tasks.
         """
         self._registry.count_totals()
@@ -285,10 +284,10 @@ class _DeviceNeed:
     """Computes a waiting task's shortfall on one worker's devices, such as GPUs."""
 
     def __init__(self, task: Task, worker: KnownWorker, remaining: list[Task], stoppable: list[Task]) -> None:
-        """Find the worker's devices, such as GPUs, on which preemption could make the waiting `task` fit.
+        """Find the worker's devices on which preemption could make `task` fit.
 
-        `remaining` are the tasks that currently stay on the worker, and `stoppable` those of them that may be
-        preempted.
+        `remaining` are the worker's tasks that are not already being preempted; `stoppable` are those of them that may
+        be.
         """
         self.amounts = {name: amount for name, amount in _class_of(task).needs if name in worker.offer.devices}
         self._devices = worker.device_layout.devices
@@ -301,10 +300,7 @@ class _DeviceNeed:
                     del self._loads.used[resource][name]
 
     def shortfall(self, victims: list[Task]) -> int:
-        """Return how much device capacity, such as GPUs, the waiting task would still lack if `victims` stopped.
-
-        0 means that preempting them frees enough. The recorded loads are left unchanged.
-        """
+        """Return how much device capacity the waiting task would still be missing if `victims` stopped."""
         if not self.amounts:
             return 0
         self._count(victims, -1)

@@ -59,11 +59,9 @@ class Purger:
         self._is_review_reading = False
 
     def step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Do a bounded amount of work on deleting old finished tasks and on expiring retention marks.
+        """Run one step of the purge and one of the history review. Each calls `on_more` if it has work left.
 
-        The second part is the history review, which makes retained tasks purgeable again. Either part calls `on_more`
-        if it has work left, so that the caller schedules the next step soon. Nothing is done during a merge, which
-        compares another scheduler's rows with ours.
+        A no-op during a merge.
         """
         if self._context.settings.finished_age_max_s and not self._is_merging():
             self._purge_step(on_more, now)
@@ -71,10 +69,7 @@ class Purger:
                 self._review_step(on_more, now)
 
     def _review_step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Advance the periodic history review, which clears old retention marks so that tasks can be purged.
-
-        Starts a new review if one is due. `on_more` is called after the step if the review needs another one.
-        """
+        """Run one step of the history review, which unmarks old retained tasks. Start a new review if one is due."""
         if self._review is None:
             if now < self._reviewed_at + self._context.settings.review_wait_s:
                 return
@@ -105,10 +100,7 @@ class Purger:
         return b""
 
     def _purge_step(self, on_more: Callable[[float], None], now: float) -> None:
-        """Read the next page of finished tasks that are past their retention period, and delete those not needed.
-
-        A sweep is only deleted as a whole, so its arrays are read first. Calls `on_more` if more pages follow.
-        """
+        """Read the next page of old tasks and delete those that can be purged. Call `on_more` if more pages follow."""
         before_utc = self._context.utc(now) - self._context.settings.finished_age_max_s
         old_commits = self._retention.old_commits()
         if self._purged_up_to is None:
@@ -151,11 +143,7 @@ class Purger:
         return _is_in_sweep(task_id) and array_task_id_prefix(task_id) in kept_prefixes
 
     def _kept_prefixes(self, arrays: dict[bytes, TaskRow], before_utc: float) -> set[bytes]:
-        """Return the task ID prefixes that the purge must skip because their sweep is still needed.
-
-        A sweep is deleted as a whole, so all its arrays (the first run and its retries) are kept while any of them is
-        recent, retained or in use.
-        """
+        """Return the ID prefixes of all arrays in sweeps that have a recent, retained or in-use array."""
         kept: set[bytes] = set()
         visited: set[bytes] = set()  # excludes arrays before a fork, which also belong to another sweep
         for row in arrays.values():

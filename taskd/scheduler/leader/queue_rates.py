@@ -18,11 +18,6 @@ class RateLimits:
     """Tracks when each rate-limited queue may dispatch its next task."""
 
     def __init__(self) -> None:
-        """Start without any per-queue dispatch rates; `set_rates` supplies them.
-
-        `_next_at` is when each queue may dispatch again. `_unsent` counts its tasks that were placed on a worker but
-        still await their commit, and `_placed` lists the queues of those placed since the last `pop_placed`.
-        """
         self._rates: dict[str, float] | None = None  # tasks per second, by queue; None before the first `set_rates`
         self._now = 0.0
         self._next_at: dict[str, float] = {}
@@ -31,10 +26,9 @@ class RateLimits:
         self._placed: list[str] = []
 
     def set_rates(self, rates: dict[str, float], now: float) -> None:
-        """Replace the dispatch rate limits (tasks per second, by queue).
+        """Replace the rate limits (tasks per second, by queue).
 
-        A new leader first waits one interval, because it does not know when the last task was dispatched. All
-        rate-limited queues are throttled until the next `take_due`.
+        All rate-limited queues are throttled until the next `unthrottle_due`.
         """
         is_new_leader = self._rates is None
         self._rates = rates
@@ -57,14 +51,11 @@ class RateLimits:
         return due
 
     def next_deadline(self) -> float | None:
-        """Return when `take_due` will next return a queue, ignoring queues that are waiting for `on_sent`."""
+        """Return when `unthrottle_due` will next return a queue, ignoring queues that are waiting for `on_sent`."""
         return min((at for queue in self._throttled_queues if (at := self._next_at[queue]) > self._now), default=None)
 
     def on_placed(self, queue: str) -> None:
-        """Charge a task that was just assigned to its queue's rate limit, if the queue has one.
-
-        The queue is then throttled until its next task is due.
-        """
+        """Charge a placed task to its queue's rate limit, and throttle the queue if its next task is not due yet."""
         if self._rates and queue in self._rates:
             self._next_at[queue] = max(self._next_at[queue], self._now - LATENESS_S) + 1 / self._rates[queue]
             self._unsent[queue] += 1
@@ -79,10 +70,9 @@ class RateLimits:
         return placed
 
     def on_sent(self, queues: list[str], now: float) -> None:
-        """Update the rate limits of these queues now that their placed tasks have been committed and sent.
+        """Record that tasks placed from these queues have been committed and sent.
 
-        After a slow commit, the interval until the next dispatch restarts now; otherwise two tasks would reach the
-        workers back to back.
+        After a slow commit the interval restarts now; otherwise the next task would follow immediately.
         """
         self._unsent -= Counter(queues)
         for queue, rate in (self._rates or {}).items():

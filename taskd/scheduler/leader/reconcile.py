@@ -71,11 +71,7 @@ class Reconciler:
         self._cancel_on_worker(worker, unwanted)
 
     def _resolve_orphans(self, worker: KnownWorker, held: tuple[AttemptKey, ...], now: float) -> set[AttemptKey]:
-        """Adopt or stop orphans: attempts that were presumed lost, but that this worker reports as still alive.
-
-        `held` is all the attempts that the worker reported. Returns the keys of the orphans, which need no further
-        reconciliation.
-        """
+        """Adopt or stop the attempts in `held` that were presumed lost but are still alive, and return their keys."""
         keys: set[AttemptKey] = set()
         for key in held:
             if key in worker.commands and (task := self.tasks.get(key.task_id)) is not None:
@@ -135,10 +131,9 @@ class Reconciler:
     def _reconcile_local_attempt(
         self, task: Task, local_attempt: Attempt, progress: AttemptProgress | None, now: float
     ) -> None:
-        """Keep or cancel the attempt that we were running, after another leader's row for the task was merged in.
+        """Keep or stop the attempt that was active on this leader before a merge. If kept, restore its `progress`.
 
-        If it is still the active attempt, its `progress` is restored. If it was superseded, it is cancelled on its
-        worker, unless it is an orphan: adoption.py decides about those.
+        If the merge made it an orphan, adoption.py decides.
         """
         key = local_attempt.key(task.id)
         worker = self._registry.get_or_add(local_attempt.worker)
@@ -154,11 +149,7 @@ class Reconciler:
             self._cancel_on_worker(worker, [key])
 
     def drop_purged(self, row: TaskRow) -> None:
-        """Remove a task from this leader's memory, because a merge showed that another scheduler has purged it.
-
-        That purge came after our last change to the task. Any worker assignment is released, and its dependents are
-        notified.
-        """
+        """Drop a task that a merge showed another scheduler to have purged after our last change to it."""
         self._lifecycle.task_cache.load_back(row)
         task = self._release_from_worker(row.id)
         if task is not None:
@@ -166,21 +157,17 @@ class Reconciler:
             self._lifecycle.report_to_dependencies(task)
 
     def _release_from_worker(self, task_id: bytes) -> Task | None:
-        """Free the worker capacity that a task's active attempt holds, before its row is replaced or dropped.
-
-        Returns the task, even if it was not running, or None if it is not in memory.
-        """
+        """Release a task from its worker, if it has one. Return the task, or None if it is not in memory."""
         task = self.tasks.get(task_id)
         if task is not None and task.key is not None:
             self._registry.get_or_add(task.record.attempts[-1].worker).release(task)
         return task
 
     def _assign_or_lose(self, task: Task, key: AttemptKey, now_utc: float, *, was_active_here: bool) -> None:
-        """After merging a task from another leader, assign its active attempt to its worker or declare it lost.
+        """Assign a merged task's active attempt to its worker, or declare it lost if the worker does not have it.
 
-        It is lost if the worker is connected and did not report it. An attempt that `was_active_here` before the merge
-        is not lost, because it may still be in transit to the worker. A cancellation that this leader has just learned
-        of is forwarded to the worker.
+        An attempt that `was_active_here` before the merge is not lost, because it may still be in transit to the
+        worker. A cancellation from the other leader is forwarded to the worker.
         """
         worker = self._registry.get_or_add(task.record.attempts[-1].worker)
         worker.assign(task)

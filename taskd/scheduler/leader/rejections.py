@@ -87,10 +87,9 @@ class RejectionTracker:
     # -- Results -------------------------------------------------------------------------------------------------------
 
     def on_ended(self, task: Task, result: AttemptEnded, now: float, now_utc: float) -> AttemptEnded:
-        """Track whether the worker could start a finished attempt, and return the result to record for it.
+        """Update the start backoff from the result of a task's active attempt, and return the result to record.
 
-        A worker that could not start it is backed off for similar tasks, and one that could is trusted again. The
-        outcome is changed if the worker is missing a prerequisite, such as the program, that another worker may have.
+        The outcome is changed if the worker is missing a prerequisite that another worker may have.
         """
         if result.outcome == _OK:
             self._on_run(task, now, now_utc)
@@ -113,10 +112,7 @@ class RejectionTracker:
         return result
 
     def _on_rejection(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Handle a worker's report that it cannot start a task: back off the task's group on that worker.
-
-        The worker's streak of consecutive rejections is extended, for the cluster status to report.
-        """
+        """Pause the task's group on the worker that rejected it, and extend that worker's rejection streak."""
         self._backoff.on_start_failure(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
             # The task was rejected before, so it may be the cause. Back it off separately; as the oldest task it would
@@ -127,10 +123,9 @@ class RejectionTracker:
         streak.is_worker_fault |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 
     def _on_gateway_error(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Count a 502 or a broken connection from an HTTP service, and treat a long run of them as an outage.
+        """Count a 502 or a broken connection as an ordinary failure, unless it is part of an outage.
 
-        A proxy returns 502 both when its upstream is down and when one input crashes it. Until GATEWAY_ERRORS_MAX occur
-        in a row for one worker and task group, each is an ordinary failure.
+        GATEWAY_ERRORS_MAX in a row for one worker and task group mean an outage.
         """
         key = _worker_group_key(task)
         self._gateway_errors[key] = self._gateway_errors.get(key, 0) + 1
@@ -140,10 +135,10 @@ class RejectionTracker:
             self._on_started(task)
 
     def _on_unavailable(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Back off from sending a task to the worker whose HTTP service was unavailable for it.
+        """Pause a task on the worker whose service was unavailable.
 
-        The first time, the task's whole group is backed off there too. After that the task is backed off separately:
-        its input may be the cause, so its later attempts must not use up the group's probes.
+        The first time, also pause its group there. After that the task is backed off separately: its input may be the
+        cause, so its later attempts must not use up the group's probes.
         """
         if self._backoff.backoff_key(task) != task.id:
             self._backoff.on_start_failure(task, now)
@@ -152,11 +147,7 @@ class RejectionTracker:
         self._backoff.on_start_failure(task, now)
 
     def _on_missing_prerequisite(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> Outcome:
-        """Handle a worker's report that it is missing a task's program, directory, secret or user.
-
-        Returns the attempt's outcome: SPAWN_FAILED to fail the task if the name is probably a typo, or RETURNED to
-        requeue it.
-        """
+        """Record a missing prerequisite. Return SPAWN_FAILED for a likely typo, or RETURNED to requeue the task."""
         node_id = task.record.attempts[-1].worker
         if task.spec.array_task is None:
             self._backoff.isolate(task, now)
@@ -177,10 +168,9 @@ class RejectionTracker:
         return Outcome.RETURNED
 
     def _extend_streak(self, task: Task, node_id: int, error: ErrorInfo, now: float, now_utc: float) -> RejectionStreak:
-        """Record that a worker could not start a task, and return its streak of such rejections for that owner.
+        """Add a rejection to the streak for this worker and the task's owner, and return the streak.
 
-        The status uses streaks to report workers that keep rejecting tasks. If the attempt was idle before it was
-        rejected, the streak is backdated by that time.
+        If the attempt was idle before it was rejected, the streak is backdated by that time.
         """
         idle_s = task.progress.idle_s if task.progress is not None else 0
         new_streak = RejectionStreak(now_utc - idle_s, now - idle_s, now, task.id, error.message)
@@ -192,10 +182,9 @@ class RejectionTracker:
         return streak
 
     def _untried_workers(self, task: Task, search: _PrerequisiteSearch) -> Iterator[KnownWorker]:
-        """Yield the workers that might still have the program, directory, secret or user that a task needs.
+        """Yield the workers that might run this task and have not reported a missing prerequisite.
 
-        The task should not fail for a missing prerequisite while there are any. Includes unavailable, drained and
-        recently disconnected workers, because they are expected to take tasks again.
+        Includes unavailable, drained and recently disconnected workers, because they are expected to take tasks again.
         """
         assert task.scheduling_class is not None
         for worker in self._registry:
@@ -209,10 +198,9 @@ class RejectionTracker:
                 yield worker
 
     def describe_awaited_workers(self, task: Task) -> str:
-        """Return a message naming the drained or offline workers that are the task's only remaining candidates.
+        """Return a message listing the drained or offline workers that may have this task's prerequisites.
 
-        That is the case when every available worker has rejected it for a missing program, directory, secret or user.
-        Otherwise returns "".
+        Returns "" unless all other workers are missing them.
         """
         search = self._search_for(task)
         if search is None or not search.misses:
@@ -225,10 +213,10 @@ class RejectionTracker:
         return f"Only {short_list(names, LISTED_NAMES_MAX)} may have what it needs"
 
     def _is_likely_typo(self, task: Task, search: _PrerequisiteSearch, is_missing_everywhere: bool) -> bool:
-        """Whether a task's missing program, directory, secret or user is probably a typo, so it should fail.
+        """Whether a missing prerequisite is probably a typo, so that the task should fail.
 
-        That holds if all workers, or at least MISSES_MAX, reported it missing, none has found it, and no other worker
-        is currently trying.
+        True if all workers, or at least MISSES_MAX, are missing it, none has found it, and no other is currently
+        trying.
         """
         if self._is_found(task, search):
             return False
@@ -238,10 +226,9 @@ class RejectionTracker:
         return not any(self._search_for(other) is search for worker in others for other in worker.assigned.values())
 
     def _is_found(self, task: Task, search: _PrerequisiteSearch) -> bool:
-        """Whether the program, directory, secrets and user that a task specifies are known to exist on some worker.
+        """Whether some worker had all of this task's prerequisites, or a similar task in its array succeeded.
 
-        If so, a worker that is missing one is at fault, rather than a typo in the task. The success of a task of the
-        same array with the same prerequisites counts as proof too.
+        Either rules out a typo in the task.
         """
         if search.is_found:
             return True
@@ -251,10 +238,9 @@ class RejectionTracker:
         return counters is not None and counters.counts[SUCCEEDED] > 0
 
     def _on_run(self, task: Task, now: float, now_utc: float) -> None:
-        """Record that a worker started the task's program, and blame the workers that could not start it.
+        """Record that a worker started the task's program.
 
-        A start proves that the directory, secret or user that they were missing is not a typo in the task, so the
-        status now lists those workers as faulty.
+        This rules out a typo, so the status now lists the workers that are missing its directory, secret or user.
         """
         self._on_started(task)
         if self._gateway_errors:
@@ -270,11 +256,7 @@ class RejectionTracker:
         search.is_unsatisfiable = False
 
     def _on_started(self, task: Task) -> None:
-        """Note that the task's last attempt started, which clears its worker's start failures if it was a probe.
-
-        A probe is the single task sent to a worker that is backed off for such failures. Its success ends the worker's
-        rejection streak for this owner, and shows that no prerequisite, such as the program, is missing there.
-        """
+        """If the task's last attempt was a probe, end its worker's pause and clear its rejection streak and miss."""
         if self._backoff.on_started(task):
             node_id = task.record.attempts[-1].worker
             self.streaks.pop((node_id, task.spec.owner), None)
@@ -282,10 +264,7 @@ class RejectionTracker:
                 search.misses.pop(node_id, None)
 
     def tick(self, now: float, now_utc: float) -> None:
-        """End the start backoff on workers that have since managed to run a task, and expire old rejection state.
-
-        A task counts as proof that its group can start there once it has run for a while.
-        """
+        """End the start backoff where a probe has been running for a while, and garbage-collect stale state."""
         self._now = now
         self._now_utc = now_utc
         self._first_tick_utc = self._first_tick_utc or now_utc

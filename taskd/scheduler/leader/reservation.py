@@ -42,18 +42,16 @@ class Reservation:
         return self.class_queue.first()
 
     def may_be_awaited(self, task: Task) -> bool:
-        """Whether `task` may be a subtask that a seemingly stuck task on the reserved worker is waiting for.
+        """Whether a deadlock suspect on the reserved worker may have submitted `task` and be waiting for it.
 
-        If so, keeping it off that worker could cause a deadlock. This is a guess: any task submitted after the stuck
-        one was dispatched qualifies.
+        This is a guess: any task submitted after the suspect was dispatched qualifies.
         """
         return any(suspect.record.attempts[-1].dispatched_utc <= task.spec.submitted_s for suspect in self._suspects)
 
     def tick(self, now_utc: float, *, is_blocking_tasks: bool) -> None:
-        """Watch for a deadlock in which the reserved worker's tasks wait for tasks that the reservation blocks.
+        """Track how long slots have been idle, and suspect a deadlock if no task has finished for a long time.
 
-        If the reservation has kept slots idle for a long time and no task has finished there, the running tasks are
-        marked as suspects. `is_blocking_tasks` is whether it currently keeps other tasks from starting.
+        `is_blocking_tasks` is whether a placement rule currently keeps any task off this worker.
         """
         worker = self.worker
         if not is_blocking_tasks or worker.slots_taken >= worker.offer.slots:
@@ -94,7 +92,7 @@ class Reservations:
         self._claimed_workers: set[KnownWorker] = set()  # workers known to be able to run one of those classes
 
     def worker_for(self, task: Task) -> KnownWorker | None:
-        """Return the worker that is reserved for this task so that smaller tasks cannot starve it, or None."""
+        """Return the worker that is reserved for this task, if any."""
         for worker, reservation in self.by_worker.items():
             holder = reservation.holder
             if holder is not None and holder.id == task.id:
@@ -102,11 +100,10 @@ class Reservations:
         return None
 
     def blocks(self, task: Task, worker: KnownWorker, load_limit: float = 1.0) -> bool:
-        """Whether this task must stay off a worker that is reserved for another waiting task (the holder).
+        """Whether a reservation for another task excludes this task from this worker.
 
-        A reservation prevents small tasks from starving a large one. A task may still use the worker if it outranks the
-        holder (unless tasks are being preempted for it), fits alongside it, or may be what a task there is waiting for.
-        `load_limit` is the highest worker load that the task's class allows, its `load_max`.
+        The task is allowed if it outranks the holder of an unpinned reservation, fits alongside the holder, or may be
+        awaited by a task on the worker. `load_limit` is the highest load that the task's class allows.
         """
         reservation = self.by_worker.get(worker)
         if reservation is None:
@@ -131,9 +128,9 @@ class Reservations:
         return reservation.may_be_awaited(task) and self._eligible_workers(task, self._registry) == [worker]
 
     def _outranks(self, task: Task, holder: Task) -> bool:
-        """Whether `task` is scheduled before `holder`, the task that a worker is reserved for, ignoring fair share.
+        """Whether `task` goes before `holder` regardless of owner shares.
 
-        Owner shares are ignored because they change as the worker empties, which would make the reservation flap.
+        Shares are ignored because they change as the worker empties, which would make the reservation flap.
         """
         assert task.scheduling_class is not None
         assert holder.scheduling_class is not None
@@ -151,11 +148,7 @@ class Reservations:
             self.has_changed = True
 
     def release_outdated(self) -> None:
-        """Release each worker reservation whose waiting task is gone, blocked, or no longer able to run there.
-
-        A reservation keeps smaller tasks off a worker until a large task (the holder) fits. For those that remain,
-        review the running tasks that are suspected of being in a deadlock with the holder.
-        """
+        """Release each reservation whose holder is gone or blocked, or whose worker can no longer run the holder."""
         for class_queue, reservation in list(self.by_class_queue.items()):
             holder = reservation.holder
             if holder is None or not self._can_start(class_queue) or not self._candidates(holder, [reservation.worker]):
@@ -188,11 +181,10 @@ class Reservations:
         return not scheduling_class.is_notify and self._can_start(class_queue)
 
     def pinnable_workers(self, task: Task, workers: Iterable[KnownWorker]) -> Iterator[KnownWorker]:
-        """Yield the workers on which running tasks could be preempted for `task`.
+        """Yield the workers on which tasks could be preempted for `task`, and that can then be reserved for it.
 
-        Preemption gives the worker a pinned reservation, so that the freed capacity goes to `task`. Workers are
-        excluded if they already have one, are reserved for a task that ranks higher, or have prefetched tasks waiting
-        for a slot.
+        Excludes workers that have prefetched tasks, already have a pinned reservation, or are reserved for a task that
+        is placed earlier.
         """
         assert task.scheduling_class is not None
         policy = self._registry.policy
@@ -226,11 +218,7 @@ class Reservations:
         return [it.holder for it in self.by_worker.values() if it.is_pinned and it.holder is not None]
 
     def unpin_idle(self) -> None:
-        """Release workers that were reserved for a preemption that did not help the waiting task.
-
-        A reservation is pinned while running tasks are preempted to free capacity for that task. If all of them have
-        stopped and dispatch has since tried the worker without starting it, other tasks may use the worker again.
-        """
+        """Release each pinned reservation whose holder was not placed although all its victims have stopped."""
         for worker, reservation in list(self.by_worker.items()):
             was_tried = reservation.is_pinned and worker.node_id not in self._registry.with_new_capacity
             if was_tried and not any(task.preemption_reason for task in worker.assigned.values()):
@@ -244,11 +232,10 @@ class Reservations:
         self._claimed_workers.clear()
 
     def on_no_capacity(self, class_queue: ClassQueue, load_limit: float, tried_workers: list[KnownWorker]) -> None:
-        """Reserve a worker for a queue's first task, which fits nowhere, so that smaller tasks cannot starve it.
+        """Reserve a worker for this queue's first task if it needs one, or move its reservation to a better worker.
 
-        An existing reservation may move to a better worker, unless tasks are already being preempted for it. Placement
-        calls this for each class queue, in placement order, when the task fits on none of `tried_workers` within
-        `load_limit`.
+        Placement calls this for each class queue, in placement order, when the task fits on none of `tried_workers`
+        within `load_limit`.
         """
         if load_limit < 0:
             return  # The class is on hold and would not use any capacity.
@@ -276,10 +263,9 @@ class Reservations:
         return worker in self._claimed_workers
 
     def _reserve(self, class_queue: ClassQueue, load_limit: float, workers: list[KnownWorker]) -> None:
-        """Reserve the least loaded suitable worker for this queue's first task, so smaller tasks cannot starve it.
+        """Reserve the least loaded suitable worker for this queue's first task.
 
-        A worker comes last if the task fits there only after parent tasks finish, because those may be waiting for
-        other tasks. Ties go to the first worker, so a reservation does not move needlessly.
+        Workers held by parent tasks come last. Ties go to the first worker, so a reservation does not move needlessly.
         """
         task = class_queue.first() if workers else None
         if task is None:
@@ -308,10 +294,7 @@ class Reservations:
         return reservation
 
     def _can_reserve(self, task: Task, worker: KnownWorker) -> bool:
-        """Whether the task may reserve this worker: no other task has reserved it, or this one outranks that task.
-
-        A pinned reservation cannot be taken over, because tasks are already being preempted for it.
-        """
+        """Whether the worker is unreserved, or its reservation is unpinned and this task holds or outranks it."""
         reservation = self.by_worker.get(worker)
         if reservation is not None and reservation.is_pinned:
             return False
@@ -326,17 +309,14 @@ class Reservations:
         return [worker for worker in eligible if worker.node_id not in excluded]
 
     def _candidates(self, task: Task, workers: Iterable[KnownWorker]) -> list[KnownWorker]:
-        """Return the workers that could be reserved for a task, to hold their freed capacity until it fits.
-
-        If another task submitted this one, workers where it fits only after such parent tasks finish are excluded.
-        """
+        """Return the workers that could be reserved for the task."""
         eligible = self._eligible_workers(task, workers)
         if self._parents.ancestors(task):  # A parent might not finish until this task does.
             return [worker for worker in eligible if not self._is_held_by_parents(worker, task)]
         return eligible
 
     def _is_held_by_parents(self, worker: KnownWorker, task: Task) -> bool:
-        """Whether the task fits on this worker only after tasks that submitted other tasks (parents) finish.
+        """Whether the task fits on this worker only after parent tasks finish.
 
         Those may be waiting for their children, so reserving this worker risks a deadlock.
         """

@@ -29,19 +29,17 @@ class Retention:
         self._released = VersionVector()  # all commits that `old_commits` has returned
 
     def start(self, now: float) -> None:
-        """Resume the clock that ages finished tasks for purging, when this node's term as leader starts.
+        """Resume counting leader time (the total seconds that leaders have run) from its stored value.
 
-        It counts leader time: the total seconds that leaders have run. Time without a leader is not counted, because
-        only the untrusted wall clock could measure it.
+        Time without a leader is not counted, because only the untrusted wall clock could measure it.
         """
         self._leader_time_s = self._ages.leader_time_s
         self._counted_at = now
 
     def advance_leader_time(self, now: float) -> None:
-        """Add the time since the last call to the stored total uptime of all leaders.
+        """Add the time since the last call to the stored leader time, and record which commits exist by now.
 
-        Also record which commits exist by now. Purging uses these records (stamps) to tell a commit's age without
-        trusting the wall clock.
+        These records (stamps) later show a commit's age without relying on the wall clock.
         """
         if self._ages.leader_time_s != self._leader_time_s:
             self.start(now)  # A merge brought in another leader's value, which may be very recent.
@@ -72,11 +70,10 @@ class Retention:
         return bool(row.finished_s) and not row.notability and self._released.covers(row.commit_id)
 
     def _commit_stamps(self) -> tuple[Stamp, ...]:
-        """Return the stamps to store, which let purging tell a commit's age without trusting the wall clock.
+        """Return the (leader time, commit) stamps to store, from which the age of commits is later derived.
 
-        A stamp records that a commit already existed at some leader time, the total uptime of all leaders. Existing
-        stamps are thinned out, and each term with newer commits gets a new one, at most STAMPS_PER_AGE times per
-        `finished_age_max`.
+        Existing stamps are thinned out, and each term with newer commits gets a new one, at most STAMPS_PER_AGE times
+        per `finished_age_max`.
         """
         age_max_s = self._context.settings.finished_age_max_s or OUT_OF_SYNC_S_MAX
         durable = self._context.outbox.version_vector.commit_ids()[-ages.TERMS_MAX :]
@@ -91,11 +88,10 @@ class Retention:
         return tuple(stamps[-STAMPS_MAX:])
 
     def _thin_stamps(self, stamps: list[Stamp], age_max_s: float) -> list[Stamp]:
-        """Drop most of the commit timestamps older than `age_max_s`, so that the stored list stays small.
+        """Return `stamps` with most of those older than `age_max_s` removed.
 
-        A stamp records a leader time at which a commit already existed. Old ones only measure the year for which
-        retained tasks are kept, which needs less precision. Each term keeps its last stamp in each hundredth of that
-        year, plus one from before it.
+        Old stamps only measure the year for which retained tasks are kept, which needs less precision. Each term keeps
+        its last stamp in each hundredth of that year, plus one from before it.
         """
         year_s = self._context.settings.history_age_max_s
         recent = [stamp for stamp in stamps if stamp.count_s > self._leader_time_s - age_max_s]
@@ -107,10 +103,9 @@ class Retention:
         return sorted(last_of_period.values(), key=lambda stamp: stamp.count_s) + recent
 
     def _scheduler_stamps(self) -> dict[int, tuple[float, float]]:
-        """Return, per scheduler, when it was last in sync (UTC) and the leader time when that was first seen.
+        """Return, per scheduler, when it was last in sync (UTC) and the leader time when that value was first seen.
 
-        Leader time is the total number of seconds that leaders have run. It shows how long a scheduler has been offline
-        even if the wall clock is wrong.
+        The leader time shows how long a scheduler has been offline even if the clock is wrong.
         """
         known = self._ages.stamps.schedulers
         stamps = {}

@@ -148,10 +148,9 @@ class Schedules:
     # -- Run outcomes --------------------------------------------------------------------------------------------------
 
     def should_start(self, run: ScheduledRun) -> bool:
-        """Whether a schedule's run is still valid: the schedule is unchanged and the run is not a duplicate.
+        """Whether a run should still be started: its schedule is unchanged and the run was not already handled.
 
-        A run's tasks are built asynchronously, so this is checked when they are submitted. The "dealt" watermark is the
-        time of the last run that was started or skipped.
+        A run's tasks are built asynchronously, so either may have changed by the time they are submitted.
         """
         current = self._by_key.get((run.owner, run.name))
         is_current = current is not None and current[0].commit_id == run.commit_id
@@ -166,10 +165,7 @@ class Schedules:
             self._mark_handled(run, now)
 
     def skip_run(self, run: ScheduledRun, kind: Literal["skipped", "failed"], reason: str, now: float) -> None:
-        """Record that a schedule's run was skipped or could not be submitted, and publish an event for it.
-
-        No-op if the schedule has changed since, or the run was already handled.
-        """
+        """Record and announce that a run was skipped or could not be submitted, unless the run is outdated."""
         if self.should_start(run):
             self._mark_handled(run, now, reason)
             node_id = self._context.scheduler.node.node_id
@@ -177,9 +173,8 @@ class Schedules:
             self._context.outbox.after_durable(AnnounceNode(f"schedule.{kind}", node_id, text, owner=run.owner))
 
     def _mark_handled(self, run: ScheduledRun, now: float, reason: str = "") -> None:
-        """Persist that a scheduled run was started or skipped, and set the timer for the next one.
+        """Persist that a run was started or skipped, so that no leader repeats it, and set the timer for the next.
 
-        This raises the schedule's "dealt" watermark, the time of its latest handled run, so that no leader repeats it.
         `reason` explains why the run was skipped, if it was.
         """
         value = reason[:REASON_CHARS_MAX].encode()

@@ -89,11 +89,7 @@ def find_deadlocks(leader: Leader) -> list[Deadlock]:
 
 
 def _waiting_children(leader: Leader, parents: dict[bytes, Task]) -> dict[SchedulingClass, Task]:
-    """Return one not yet started child task of `parents` per scheduling class, for deadlock detection.
-
-    A running parent may be waiting for a child that needs the capacity that the parent holds. The child may be queued
-    on the leader or on a worker.
-    """
+    """Return one child of `parents` per scheduling class that is queued on the leader or on a worker."""
     children: dict[SchedulingClass, Task] = {}
     for class_queue in leader.task_cache.queue.class_queues():
         child = class_queue.first() if class_queue.scheduling_class.has_parent else None
@@ -114,10 +110,7 @@ def find_deadlock_for(leader: Leader, task: Task) -> Deadlock | None:
 
 
 def _waiting_parents(leader: Leader) -> dict[bytes, Task]:
-    """Return the running tasks that may be blocked on tasks that they submitted, for deadlock detection.
-
-    These have unfinished children and no descendant doing work. The result is keyed by task ID.
-    """
+    """Return the possibly blocked parents, by ID: those with unfinished children and no descendant doing work."""
     parents = {task.id: task for worker in leader.registry for task in leader.rules.parents.running_on(worker)}
     if not parents:
         return parents
@@ -137,9 +130,9 @@ def _is_child(task: Task, parents: dict[bytes, Task]) -> bool:
 
 
 def _detect_deadlock(leader: Leader, child: Task, parents: dict[bytes, Task]) -> Deadlock | None:
-    """Return a deadlock if a queued task is blocked by `parents`, running tasks that wait for their subtasks.
+    """Return this child's deadlock, if `parents` exhaust its queue, its limit or all suitable workers.
 
-    They block `child` if they exhaust its queue, its limit or all suitable workers. A paused queue is not a deadlock.
+    A paused queue is not a deadlock.
     """
     settings = leader.policy.queues.get(child.spec.queue)
     if not _is_child(child, parents) or (settings is not None and settings.paused):
@@ -157,9 +150,8 @@ def _detect_deadlock(leader: Leader, child: Task, parents: dict[bytes, Task]) ->
 
 
 def _parents_holding_limit(leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]) -> list[Task]:
-    """Return the parent tasks that use up the queue, limit or `user_max` blocking this scheduling class.
+    """Return the parents that exhaust the queue, limit or `user_max` blocking this scheduling class.
 
-    `parents` are running tasks that submitted subtasks. If they wait for a subtask of this class, that is a deadlock.
     Empty if nothing blocks the class, or if any other task holds part of the limit and so will eventually release it.
     """
     limit = leader.policy.blocking_limit(scheduling_class)
@@ -185,10 +177,9 @@ def _parents_holding_limit(leader: Leader, scheduling_class: SchedulingClass, pa
 def _parents_holding_workers(
     leader: Leader, scheduling_class: SchedulingClass, parents: dict[bytes, Task]
 ) -> list[Task]:
-    """Return the parent tasks whose resources keep this class off every worker that could run it.
+    """Return the parents whose resources keep this class off every available worker that could run it.
 
-    A parent may be waiting for the tasks that it submitted, so this indicates a deadlock. Empty if a task of the class
-    would fit alongside the parents on any of those workers.
+    Empty if a task of the class would fit alongside the parents on any of those workers.
     """
     holders: list[Task] = []
     for worker in leader.registry:
@@ -267,9 +258,9 @@ class _QueueHead(NamedTuple):
 
 
 def _overdue_heads(leader: Leader, now_utc: float) -> Iterator[_QueueHead]:
-    """Yield the ready tasks that look stalled: first in their queue, waiting for STALLED_S, blocked by no limit.
+    """Yield the first task of each class queue if it has waited for STALLED_S and no limit blocks it.
 
-    The caller reports those that a free worker could have started. Queues that placement is about to try are skipped.
+    Queues that placement is about to try are skipped.
     """
     queue = leader.task_cache.queue
     heads = [
@@ -312,10 +303,7 @@ def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[Stalled
 
 
 def idle_reservations(leader: Leader, now_utc: float) -> Iterator[IdleReservation]:
-    """Yield the workers whose slots have sat idle for IDLE_RESERVATION_S while reserved for a waiting task.
-
-    A reservation keeps smaller tasks off a worker until a large task fits, so a long one wastes capacity.
-    """
+    """Yield the reservations that have kept waiting tasks out of free slots for IDLE_RESERVATION_S."""
     for worker, reservation in leader.rules.reservations.by_worker.items():
         holder = reservation.holder
         since_utc = reservation.idle_since_utc

@@ -31,7 +31,6 @@ class StartBackoff:
     """Start backoff state for one term."""
 
     def __init__(self, task_cache: TaskCache) -> None:
-        """Start with no pauses. A pause keeps a task group off a worker that failed to start one of its tasks."""
         self._task_cache = task_cache
         self._used_at: dict[GroupKey, float] = {}  # includes isolated tasks that are not paused anywhere
         self.pauses: dict[GroupKey, dict[int, _Backoff]] = {}  # no value is empty
@@ -41,8 +40,7 @@ class StartBackoff:
     def backoff_key(self, task: Task) -> GroupKey:
         """Return the key under which this task's start failures are backed off.
 
-        That is normally its task group, so that similar tasks back off together. It is the task's own ID if `isolate`
-        was called for it, or if it needs a different program, directory, secret or user than the group.
+        That is its task group, or its own ID if it was isolated or its prerequisites may differ from the group's.
         """
         if task.id in self._used_at or self.has_distinct_prerequisites(task):
             return task.id
@@ -73,10 +71,10 @@ class StartBackoff:
         return frozenset(node_id for node_id, pause in pauses.items() if not pause.is_half_open)
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
-        """Treat a task as the probe if it was placed on a worker whose start backoff for it has elapsed.
+        """Make this task the probe if it was placed on a paused worker that is due for one.
 
-        The backoff doubles immediately, so that no further task follows until the probe starts or the new delay is
-        over. Other placements are ignored.
+        The pause restarts at twice the length, so that no other task follows before the probe starts or the pause
+        elapses.
         """
         pause = self._find_pause(task, worker.node_id)
         if pause is not None and pause.is_half_open:
@@ -95,11 +93,7 @@ class StartBackoff:
         pause.probes.clear()
 
     def on_started(self, task: Task) -> bool:
-        """End the backoff of a task group on a worker if this task, sent there as a probe, has started.
-
-        The group was paused on that worker because one of its tasks could not start there. Returns whether a pause
-        ended.
-        """
+        """End the pause on the task's worker if the task, which has started, was a probe. Return whether it was."""
         node_id = task.record.attempts[-1].worker
         pause = self._find_pause(task, node_id)
         if pause is None or task.id not in pause.probes:
@@ -112,10 +106,9 @@ class StartBackoff:
         return True
 
     def on_recalled(self, task: Task) -> None:
-        """Allow another probe if this task was probing a backed-off worker but was requeued without a result.
+        """Allow another probe if this task was a probe and was requeued without a result.
 
-        A probe is a single task sent to test whether the worker can start such tasks again. One that was taken back
-        proves nothing, so it must not lengthen the backoff.
+        A recalled probe proves nothing, so it must not lengthen the backoff.
         """
         pause = self._find_pause(task, task.record.attempts[-1].worker)
         if pause is not None and task.id in pause.probes:
@@ -129,10 +122,7 @@ class StartBackoff:
         self.has_changed |= self.pauses.pop(self.backoff_key(task), None) is not None
 
     def tick(self, now: float) -> None:
-        """Let each worker whose backoff has expired try a task of its paused group again, as a probe.
-
-        A group is paused on a worker that failed to start one of its tasks. Pauses unused for IDLE_TTL_S are discarded.
-        """
+        """Garbage-collect unused pauses, and allow the probes that are due."""
         self._now = now
         for key, used_at in list(self._used_at.items()):
             if now >= used_at + IDLE_TTL_S and key not in self._task_cache.tasks:

@@ -112,10 +112,7 @@ class TaskCache:
             task.scheduling_class = self.queue.class_of(task.spec)
 
     def _index(self, task: Task) -> None:
-        """Add a task to the ready queue, timer or index through which the leader finds tasks in its state.
-
-        Also sets the timer for its deadline.
-        """
+        """Add a task to the ready queue, timer or index for its state, and set its deadline timer."""
         if task.state is QUEUED:
             self.queue.push(task)
         elif task.state in _DELAYED:
@@ -141,10 +138,7 @@ class TaskCache:
             self.timers.set(TimerKind.START_DEADLINE, task.id, deadline_utc)
 
     def _unindex(self, task: Task) -> None:
-        """Remove a task from the timers and the index for its current state, before it changes state or is removed.
-
-        The caller takes care of the ready queue.
-        """
+        """Remove a task from the timers and the index for its state. The caller updates the ready queue."""
         if task.state in _DELAYED:
             self.timers.clear(TimerKind.READY, task.id)
         elif task.state is WAITING:
@@ -194,10 +188,9 @@ class TaskCache:
         return tasks
 
     def isolate(self, task: Task) -> None:
-        """Run a handler call in a dedicated process from now on, because the process that it shared has died.
+        """Run a handler call in a dedicated process from now on, because it may have crashed the shared one.
 
-        Any of that process's calls may have been the cause. The task is recounted under its new scheduling class. Its
-        attempt must still be active, but already released from its worker.
+        Its attempt must still be active, but already released from its worker.
         """
         self.counts.add(task.state, task.spec, -1)
         task.isolate()
@@ -206,9 +199,9 @@ class TaskCache:
     # -- Only on disk --------------------------------------------------------------------------------------------------
 
     def end_tick(self, now: float) -> None:
-        """Drop tasks that are not needed soon from memory, and read those that are from the database.
+        """Evict tasks that are not needed soon from memory, and load those that are.
 
-        Called after each event loop iteration. This bounds the leader's memory use however many tasks are waiting.
+        Called after each event loop iteration.
         """
         is_over_window = bool(self.queue.to_evict) or self.timers.is_over_window or len(self._waiting) > self._window
         if is_over_window and not self._is_evicting:

@@ -172,10 +172,9 @@ class KnownWorker:
             self._count_resources(task.scheduling_class, 1)
 
     def _set_services(self, offer: Offer) -> None:
-        """Index the worker's HTTP services by task type, and report new or changed declarations to the registry.
+        """Index the offer's services by task type, and record new or changed declarations in the registry.
 
-        The registry retains them, so that they outlive a service instance during a deployment. Resets the per-service
-        call counts, which the caller must rebuild.
+        Resets the per-service call counts, which the caller must rebuild.
         """
         previous = self.services
         self.services = {
@@ -197,10 +196,9 @@ class KnownWorker:
         self._throttled_count = 0
 
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
-        """Record the commands that a registering worker is running, so that any declared lost can be adopted again.
+        """Record a registering worker's commands and their start times, so that any presumed lost can be adopted.
 
-        Their start times are stored too. `awake_now` is when the registration arrived, on the leader's clock that
-        excludes suspends.
+        `awake_now` is when the registration arrived, on the leader's clock that excludes suspends.
         """
         self.commands = {
             command.key: None if command.ran_s is None else awake_now - command.ran_s for command in commands
@@ -266,10 +264,9 @@ class KnownWorker:
         return has_enough and all(matches(constraint, offer.labels) for constraint in constraints)
 
     def _accepts(self, scheduling_class: SchedulingClass) -> bool:
-        """Whether the worker handles this class's task type, and policy permits such tasks on it.
+        """Whether the worker runs this task type, and neither its privilege guards nor `user_max` forbid the class.
 
-        Its privilege guards may reject them, and an exclusive task may not take a worker larger than the per-user limit
-        `user_max`. Capacity and constraints are not checked.
+        Capacity and constraints are not checked.
         """
         if scheduling_class.type not in self.types:
             return False
@@ -465,11 +462,10 @@ class KnownWorker:
         return load
 
     def load_for_reservation(self, waiting: SchedulingClass) -> float:
-        """Return the load with one more task of class `waiting`, to choose which worker to reserve for that task.
+        """Return the worker's load with a `waiting` task, for choosing which worker to reserve for it.
 
-        Load is the highest utilization of any resource that the task needs; 1 is full. Slots and resources that will be
-        freed anyway by the time the task gets its devices (such as GPUs) are not counted. Backfilled tasks therefore
-        never raise this above 1, and do not move the reservation to another worker.
+        Resources that must be freed anyway before the task gets its devices are not counted. Backfilled tasks therefore
+        never raise this above 1, and do not make the reservation move.
         """
         inherited = self._inherited_by(waiting)
         if not inherited:
@@ -481,12 +477,10 @@ class KnownWorker:
         return load
 
     def _inherited_by(self, waiting: SchedulingClass) -> Counter[str]:
-        """Return the slots and non-device resources that must be freed anyway before a task gets its devices.
+        """Return the slots and non-device resources guaranteed to be freed by the time `waiting` gets its devices.
 
-        `waiting` is the scheduling class of a task that is waiting for this worker. If it needs a GPU, it cannot start
-        until some tasks that hold GPUs finish, and it can then reuse their CPUs and memory, so that capacity need not
-        be reserved twice. Which tasks finish is unknown, so this assumes the fewest and, for each resource, those that
-        use the least of it.
+        A task that needs a GPU cannot start until some GPU holders finish. Which ones is unknown, so this assumes the
+        fewest holders and, for each resource, those that use the least of it.
         """
         inherited = Counter[str]()
         for resource, amount in waiting.needs:
@@ -575,9 +569,7 @@ class KnownWorker:
         return load <= load_limit and len(self.assigned) < ATTEMPTS_MAX
 
     def assign(self, task: Task) -> None:
-        """Record that a task is placed on this worker, and charge it to the worker's capacity and the policy's
-        limits.
-        """
+        """Record that a task is placed on this worker, and charge it to the worker's capacity and to its limits."""
         assert task.scheduling_class is not None
         self.assigned[task.id] = task
         self._groups = None
@@ -599,7 +591,7 @@ class KnownWorker:
     def release(self, task: Task) -> None:
         """Undo `assign`: free the slot, resources and limits that a task holds on this worker. Idempotent.
 
-        A task that is only uploading its results has already freed those, so only the upload is uncounted.
+        A task that is uploading its results holds only its limits.
         """
         if self.assigned.pop(task.id, None) is None:
             return
@@ -618,10 +610,9 @@ class KnownWorker:
         self._policy.count_attempt(task.scheduling_class, -1)
 
     def _count_resources(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """Add (`sign` 1) or subtract (-1) one task's resources in the worker's usage totals, `used`.
+        """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
 
-        Calls of an async handler share slots, so they are charged CPUs only for each whole slot that they fill
-        together. A call that is waiting for its service's `max_concurrent` limit is charged none.
+        Concurrent calls take CPUs by whole slots, and throttled calls take no share of them.
         """
         used = self.used
         if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
@@ -651,10 +642,9 @@ class KnownWorker:
 
 
 def is_short(scheduling_class: SchedulingClass) -> bool:
-    """Whether tasks of this class are short enough to queue on a busy worker in advance (prefetching).
+    """Whether tasks of this class are known to be short enough for prefetching.
 
-    A class without a measured mean duration does not qualify. Neither does one with slow result uploads, because its
-    tasks would hit the limit on concurrent uploads.
+    A class with slow result uploads does not qualify, because its tasks would hit the delivery limit.
     """
     mean_s = scheduling_class.mean_s
     return mean_s is not None and mean_s <= PREFETCH_TASK_S_MAX and not scheduling_class.has_slow_results
@@ -711,11 +701,7 @@ class WorkerRegistry:
         return worker
 
     def declare(self, type: str, service: ServiceInfo) -> None:
-        """Remember the latest definition of the HTTP service that handles a task type.
-
-        The type's definition is then still known while no worker offers the service, as during a deployment. The oldest
-        definition is dropped beyond DECLARATIONS_MAX.
-        """
+        """Remember the latest service definition for a task type, so it outlives its instance during a deployment."""
         self._declarations.pop(type, None)
         self._declarations[type] = service
         if len(self._declarations) > DECLARATIONS_MAX:

@@ -168,10 +168,10 @@ def _merge_attempt(one: Attempt, other: Attempt) -> Attempt:
 
 
 def _progress(attempt: Attempt) -> tuple[object, ...]:
-    """Return the sort key that picks the more advanced of two leaders' versions of one attempt.
+    """Sort key for versions of one attempt; the more advanced sorts last.
 
-    An outcome that the worker reported always wins. Otherwise the higher generation does (adopting a lost attempt
-    increments it), and within a generation: active < closed by a merge < lost.
+    An outcome that the worker reported always wins. Otherwise the higher generation does (adoption raises it), and
+    within a generation: active < closed by a merge < lost.
     """
     outcome = attempt.outcome
     if outcome is None:
@@ -183,10 +183,9 @@ def _progress(attempt: Attempt) -> tuple[object, ...]:
 
 
 def _close_as_lost(attempt: Attempt) -> Attempt:
-    """Mark an active attempt as lost, because merging two leaders' versions of its task superseded it.
+    """Mark an attempt that a merge superseded as lost, unless it has already finished.
 
-    The values do not depend on the order of merges, so all schedulers converge. A finished attempt is returned
-    unchanged.
+    The values do not depend on the order of merges, so all schedulers converge.
     """
     if attempt.outcome is not None:
         return attempt

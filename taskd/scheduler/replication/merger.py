@@ -80,10 +80,7 @@ class Merger:
             self._process_next_page(now)
 
     def _process_next_page(self, now: float) -> None:
-        """Start merging the next queued page of another scheduler's rows, by reading our versions of its tasks.
-
-        Only one page is in progress at a time, so that each is compared with the result of all earlier ones.
-        """
+        """Start merging the next queued page by reading our versions of its tasks, unless a page is in progress."""
         if self._is_processing_page or not self._pages:
             return
         self._is_processing_page = True
@@ -93,12 +90,7 @@ class Merger:
         self._context.read_rows(ids, partial(self._merge_page, source, page), now, exclude=in_memory)
 
     def _merge_page(self, source: _Source, page: Page, stored_rows: dict[bytes, TaskRow], now: float) -> None:
-        """Merge a page of another scheduler's task rows into ours, and apply the purges that it made.
-
-        Our versions of the rows are in memory or in `stored_rows`. The reconciler exists only while we lead. Before
-        that, rows that our version vector does not cover yet are flagged as unreplicated, in case the merge is
-        interrupted.
-        """
+        """Merge a page's rows with the local ones (in memory or in `stored_rows`), then apply the sender's purges."""
         if self._is_abandoned(source):
             self._drop_page(now)
             return
@@ -195,11 +187,7 @@ class Merger:
         self._process_next_page(now)
 
     def _merge_metadata(self, rows: dict[MetadataKey, MetadataRow], their_versions: VersionVector) -> None:
-        """Merge another scheduler's metadata rows, such as settings and known nodes, into ours.
-
-        Each overwritten setting is announced as an event, and `_on_node_changed` is called for each node whose row
-        changed.
-        """
+        """Merge the sender's metadata, announce the overwritten settings, and report the changed nodes."""
         scheduler = self._context.scheduler
         nodes_before = dict(scheduler.nodes)
         for overwritten in scheduler.metadata.merge(rows, their_versions):
@@ -251,10 +239,9 @@ class Merger:
             self._write(merged, local_row, now)
 
     def _write(self, row: TaskRow, local_row: TaskRow | None, now: float) -> None:
-        """Store a row merged from another scheduler in place of `local_row`, which is None for a new task.
+        """Store a merged row in place of `local_row` (None for a new task).
 
-        Clients are notified if that replaces a finished task's result. While we lead, the row goes through the
-        reconciler; during a leadership claim, it is written directly to disk.
+        Clients are notified if that replaces a finished task's result.
         """
         if (
             local_row is not None

@@ -120,10 +120,7 @@ class PageSender:
         self._advance(stream)
 
     def _on_ids(self, stream: _Stream, event: IdsRead) -> None:
-        """Send the page of task IDs just read from disk to a scheduler that missed one of our purges.
-
-        The page has all our IDs in one range, so the receiver can tell that any other task in that range was purged.
-        """
+        """Send all our IDs in one range, so that the receiver can detect which tasks in that range were purged."""
         after = stream.ids_sent_up_to
         until = event.ids[-1] if event.after is not None and event.ids else b""  # Empty: no upper bound.
         stream.ids_sent_up_to = until

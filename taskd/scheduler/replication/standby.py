@@ -60,10 +60,9 @@ class Standby:
         self._attach()
 
     def _attach(self) -> None:
-        """Start replicating from the leader afresh, by sending it our version vector once our writes are durable.
+        """Restart replication by sending the leader our version vector, once our writes are durable.
 
-        The leader responds with the rows that we are missing. With a shared database there are none, so we are in sync
-        immediately.
+        The leader responds with the rows that we are missing. A shared database needs no catch-up.
         """
         self.stage = Stage.ATTACHING
         self.in_sync_since = None
@@ -100,8 +99,7 @@ class Standby:
     def leader_commits(self) -> list[msg.CommitId]:
         """Return the version vector that the leader is known to have on disk; empty unless we are in sync.
 
-        This is ours without the most recent commit, because the leader streams a commit while still writing it. If we
-        take over, it records how far the lost leader had got.
+        It excludes our most recent commit, because the leader streams a commit while still writing it.
         """
         if self.stage is not Stage.IN_SYNC or self.term is None:
             return []
@@ -136,10 +134,9 @@ class Standby:
     # -- Receiving rows from the leader --------------------------------------------------------------------------------
 
     def on_page(self, sender: int, page: msg.Page, now: float) -> None:
-        """Store and acknowledge one page of the rows that the leader sends to catch this standby up.
+        """Store and acknowledge a page of missed rows.
 
-        The version vector advances only after the last page, when we are in sync. A page that is out of sequence or not
-        from our leader is ignored.
+        The version vector advances only after the last page, when we are in sync.
         """
         if not self._is_from_leader(sender, page.term) or self.stage is Stage.IN_SYNC:
             return
@@ -174,10 +171,9 @@ class Standby:
         outbox.after_durable(Log("info", "caught up with the leader", {"leader": sender, "lsn": self._streamed_lsn}))
 
     def _write_metadata(self, pages_lsn: int) -> None:
-        """Finish a catch-up by replacing our metadata, such as queues and schedules, with the leader's.
+        """Replace our metadata with the leader's: the catch-up pages plus the commits streamed since.
 
-        That is the snapshot that came in the catch-up pages, as of `pages_lsn`, plus the commits streamed since. No
-        local metadata is lost, because the leader merged it first.
+        The pages reflect commits up to `pages_lsn`. No local metadata is lost, because the leader merged it first.
         """
         rows = self._page_metadata
         for lsn, row in self._metadata_during_catch_up.values():

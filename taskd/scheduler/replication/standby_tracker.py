@@ -364,20 +364,14 @@ class StandbyTracker:
     # -- Handover ------------------------------------------------------------------------------------------------------
 
     def hand_over_target(self, now: float) -> int | None:
-        """Return the node ID of a standby to hand leadership to, or None to keep leading.
-
-        Lower node IDs are preferred as leader, once they have been in sync long enough.
-        """
+        """Return a standby with a lower node ID than ours that has been in sync long enough to lead, or None."""
         for node_id in self.in_sync:
             if node_id < self._term.node_id and now >= self._hand_over_at(node_id):
                 return node_id
         return None
 
     def _hand_over_at(self, node_id: int) -> float:
-        """Return the earliest time at which leadership may pass to this standby, or infinity if it is not in sync.
-
-        It must have been in sync for a while, and longer if it has been flapping.
-        """
+        """Return when this standby may take over. It must have been in sync for a while, longer if it flaps."""
         standby = self._standbys[node_id]
         if standby.stage is not StandbyStage.IN_SYNC:
             return inf

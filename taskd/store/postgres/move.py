@@ -82,9 +82,9 @@ async def _copy(
 ) -> bool:
     """Copy missing changes from SQLite (`source`) to PostgreSQL (`target`), in the caller's transaction.
 
-    The two version vectors determine what is missing. If the source scheduler `is_running`, the move is marked as
-    unfinished, so that no scheduler can lead from this copy. Returns False if `target` is already in use and up to
-    date. Raises Conflict if it is in use and the two have diverged.
+    If the source scheduler `is_running`, the move is marked as unfinished, so that no scheduler can lead from this
+    copy. Returns False if `target` is already in use and up to date. Raises Conflict if it is in use and the two have
+    diverged.
     """
     if source_state.term is None:
         raise StoreError(
@@ -116,10 +116,7 @@ async def _copy(
 
 
 async def _copy_tasks(source: apsw.Connection, target: Any, target_lsns: dict[Term, int]) -> None:
-    """Copy tasks from SQLite to PostgreSQL, incrementally if an earlier copy exists.
-
-    `target_lsns` is the last commit of each term that PostgreSQL already has. If it is empty, all tasks are replaced.
-    """
+    """Copy the tasks changed since `target_lsns`, the target's version vector, or replace all if it is empty."""
     is_incremental = bool(target_lsns)
     if is_incremental:
         # Delete the tasks that finished since the last copy. They are recopied unless they were purged. The next leader

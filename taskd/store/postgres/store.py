@@ -127,10 +127,7 @@ class PostgresStore:
                 await self._repair(connection)
 
     async def _init_reader(self, connection: Any) -> None:
-        """Set up a new read connection, first rewriting any of our recent commits that the server has lost.
-
-        That can happen in a PostgreSQL failover, and reads would then return stale rows.
-        """
+        """Set up a new read connection, first rewriting any commits that the server lost, to avoid stale reads."""
         enable_keepalive(connection)
         last_durable = self._last_durable
         if last_durable is None:
@@ -255,10 +252,7 @@ class PostgresStore:
             self._last_durable = commit_id
 
     def _buffer_for_repair(self, commit: Commit, commit_id: CommitId) -> None:
-        """Keep a commit in memory, to replay it if PostgreSQL loses its latest commits in a failover.
-
-        Older commits are dropped once they exceed the buffer's age or size limit.
-        """
+        """Buffer a commit in case a PostgreSQL failover loses it, and evict those beyond the age and size limits."""
         if commit_id.lsn == 1:  # A new term starts.
             self._clear_repair_buffer()
         size_bytes = sum(len(row.spec) + len(row.record) for row in (*commit.inserted, *commit.updated))
@@ -301,10 +295,9 @@ class PostgresStore:
         return True
 
     async def _repair(self, connection: Any) -> None:
-        """Rewrite, from memory, our recent commits that the database lost, for example in a PostgreSQL failover.
+        """Rewrite our recent commits that the database lost, for example in a PostgreSQL failover.
 
-        If some cannot be rewritten, this claims a term that no scheduler owns, which forces an election and a reload of
-        the database.
+        If some are no longer in memory, claim a vacant term to force an election and a reload of the database.
 
         Raises:
             Deposed: Another scheduler leads, or the database lost more than we can rewrite.
@@ -339,11 +332,7 @@ class PostgresStore:
             raise Deposed(repair.vacant_term)
 
     async def exchange_heartbeat(self, our_term: Term | None) -> LeaderHeartbeat:
-        """Read the leader's heartbeat from the shared database, which shows standbys that the leader is alive.
-
-        If we lead (`our_term` is the term of the last commit) and have not committed since the last call, also write
-        one.
-        """
+        """Read the leader's heartbeat. If we lead and have not committed since the last call, also write one."""
         async with self._reading() as connection:
             row = await connection.fetchrow(queries.READ_HEARTBEAT)
             last = read_commit_id(row)
@@ -419,10 +408,9 @@ class PostgresStore:
         return found, end
 
     async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
-        """Return a page of the finished tasks that the retention mark `notability` exempts from the regular purge.
+        """Return a page of the tasks with the retention mark `notability`, newest first, and the next cursor.
 
-        The page is newest first, starts below the cursor `before` (empty for the first page), and comes with the next
-        cursor or None.
+        `before` is empty for the first page. The cursor is None at the end.
         """
         rows = [
             RetainedRow(*values)
@@ -472,11 +460,9 @@ class PostgresStore:
         return rows, before or None
 
     async def _scan_by(self, key: str, query: Query, lowest: bytes = b"") -> tuple[list[TaskRow], bytes]:
-        """Search a bounded range of rows for tasks that match `query`, in descending order of `key`.
+        """Run one search step in descending order of the SQL expression `key`, going no lower than `lowest`.
 
-        `key` is the SQL expression for the ID or the list position. The range starts below `query.before` and goes no
-        lower than `lowest`. Returns the matches and the cursor for the next call (`query.before`), which is empty at
-        the end.
+        Returns the matches and the next `query.before`, which is empty at the end.
         """
         condition, values = queries.build_condition(query, key)
         first, upper_bound = task_id_range(query.array)

@@ -96,8 +96,7 @@ def _update(connection: apsw.Connection, updated: list[list[apsw.SQLiteValue]]) 
 def _purge(connection: apsw.Connection, purge: Purge) -> None:
     """Delete the tasks in an ID range that another scheduler has purged.
 
-    These are the tasks that it no longer lists as `present`, although its version vector shows that it had them. Tasks
-    that it never received are kept.
+    These are the tasks that it no longer lists as `present`, although its version vector shows that it had them.
     """
     values = {
         "after": purge.after,

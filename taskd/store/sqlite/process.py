@@ -209,10 +209,9 @@ def _serve(
 
 
 def main(arguments: list[str]) -> None:
-    """Run the database writer process and fork its two readers, until the daemon closes their sockets.
+    """Run the database writer and fork its two readers, until the daemon closes their sockets.
 
-    `arguments` are the database path, the hex token that grants exclusive write access, and the descriptors of the
-    sockets for commits, the node's reads and users' searches.
+    See the module docstring for `arguments`.
     """
     for signal_number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         # These signals are meant for the daemon, which closes the sockets when it is done.

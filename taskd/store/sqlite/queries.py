@@ -291,9 +291,9 @@ def count_array_tasks(connection: apsw.Connection, before: bytes, array: bytes) 
 
 
 def retained(connection: apsw.Connection, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes]:
-    """Return one page of tasks that are exempt from purging, newest first, and the next cursor (b"" at the end).
+    """Return a page of the tasks with the retention mark `notability`, newest first, and the next cursor.
 
-    `notability` selects the kind of retention mark.
+    The cursor is empty at the end.
     """
     rows = [
         RetainedRow(*values)
@@ -479,10 +479,9 @@ def _read_rows(cursor: apsw.Cursor, bytes_max: int) -> tuple[list[TaskRow], bool
 
 
 def _highest_id_of_page(connection: apsw.Connection, after: bytes, until: bytes) -> bytes:
-    """Return the ID at which a page of PAGE_TASKS tasks after the cursor `after` ends.
+    """Return the highest ID in the page after `after`, or b"" for the last page, which ends at `until`.
 
-    This bounds the rows that a paged scan examines, however few match. Returns b"" for the last page, which ends at
-    `until`.
+    This bounds the rows that a scan examines, however few match.
     """
     sql = f"SELECT id FROM tasks {_BY_ID} AND id > ? AND id <= ? ORDER BY id LIMIT 1 OFFSET ?"
     end = connection.execute(sql, (after, until, PAGE_TASKS - 1)).get

@@ -27,9 +27,9 @@ class BallastFile:
         self._next_check_at = 0.0
 
     def fill(self) -> None:
-        """Reserve disk space that can be released for database writes when the disk fills up. Cheap to call often.
+        """Create the ballast file if it is missing and at least as much space would remain free.
 
-        The ballast file is created if it is missing and at least as much space would remain free.
+        Cheap to call often.
         """
         now = time.monotonic()
         if self._is_filled or now < self._next_check_at:
@@ -45,9 +45,9 @@ class BallastFile:
             self.release()
 
     def free_space_for_open(self) -> None:
-        """Release the disk space that this file reserves, so that the database can be opened even on a full disk.
+        """Delete the ballast file, so that the database can be opened even on a full disk.
 
-        A test allocation then verifies that OPENING_BYTES are free, and raises OSError if they are not.
+        Raises OSError if OPENING_BYTES still cannot be allocated.
         """
         self.release()
         try:
@@ -56,11 +56,7 @@ class BallastFile:
             self.release()
 
     def release(self) -> bool:
-        """Delete the ballast file, which frees the disk space that it reserved for writes on a full disk.
-
-        Returns whether it existed (possibly left by an earlier process), and so whether a failed write is worth
-        retrying.
-        """
+        """Delete the ballast file to free its space. Return whether it existed, possibly from an earlier process."""
         self._is_filled = False
         try:
             os.unlink(self._path)

@@ -316,9 +316,8 @@ class SQLiteStore:
         return ids, after or None
 
     async def retained(self, notability: int, before: bytes) -> tuple[list[RetainedRow], bytes | None]:
-        """Return a page of the finished tasks that the retention mark `notability` exempts from the regular purge.
+        """Return up to 5,000 tasks with this retention mark, newest first, and the next `before` or None.
 
-        The page has up to 5,000 tasks below the cursor `before`, newest first, and comes with the next cursor or None.
         Raises StoreError, Overloaded.
         """
         response = await self._reads.request(wire.ScanRetained(notability, before))
@@ -355,10 +354,9 @@ class SQLiteStore:
         return response.usage
 
     async def scan(self, query: Query) -> tuple[list[TaskRow], bytes | None]:
-        """Search one page of tasks, and return the matches, newest first, and the cursor for the next page.
+        """Run one bounded search step. Return the matches, newest first, and the next `query.before` or None.
 
-        Each call examines a bounded number of rows, so it may find nothing although more follow. Pass the cursor as
-        `query.before`; it is None at the end. Raises StoreError, Overloaded.
+        A step may find nothing although more matches follow. Raises StoreError, Overloaded.
         """
         response = await self._searches.request(wire.Scan(query, query.limit))
         assert isinstance(response, wire.Rows), response

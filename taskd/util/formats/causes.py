@@ -57,10 +57,9 @@ def derive_causes(failures: Sequence[tuple[str, Mapping[str, str]]]) -> list[str
 
 
 def _to_template(message: str, values: Mapping[str, str]) -> str:
-    """Normalize a failure message, so that the tasks of a sweep that failed for the same cause can be grouped.
+    """Normalize a failure message, so that the tasks of a sweep can be grouped by cause.
 
-    The task's own values are replaced with their placeholders, longest first, and incidental numbers are masked.
-    `values` maps each placeholder to its value.
+    `values` maps each placeholder to the task's value, which it replaces in the message.
     """
     delimited = _delimit_tokens(message)
     for placeholder, value in sorted(values.items(), key=lambda pair: -len(pair[1])):

@@ -267,10 +267,7 @@ class _TypeBuilder:
 
 
 def _find_tag(schema: dict[str, Any], field: str) -> str | None:
-    """Return the tag that identifies this member of a tagged union, given the discriminator `field`.
-
-    The tag is the only string that the object schema allows in that field. Returns None if it allows anything else.
-    """
+    """Return a union member's tag: the only string that its schema allows in `field`, or else None."""
     properties = schema.get("properties")
     if not isinstance(properties, dict):
         return None

@@ -90,7 +90,7 @@ class Loop:
 
     def _run_once(self) -> None:
         """Wait for an event, then run the descriptor callbacks, the expired timers and the `call_soon` callbacks."""
-        while self._timers and self._timers[0].timer.callback is None:  # canceled timer
+        while self._timers and self._timers[0].timer.callback is None:  # cancelled timer
             heappop(self._timers)
         if self._ready_callbacks:
             timeout_s = 0.0

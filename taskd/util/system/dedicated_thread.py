@@ -13,7 +13,8 @@ Result = TypeVar("Result")
 def run_in_new_thread(call: Callable[[], Result]) -> Future[Result]:
     """Start `call` in a new daemon thread. In a thread pool, a hung call would delay other work and process exit.
 
-    The future cannot be canceled, so several callers can wait for it. It fails with OSError if the thread cannot start.
+    The future cannot be cancelled, so several callers can wait for it. It fails with OSError if the thread cannot
+    start.
     """
     future = Future[Result]()
     future.set_running_or_notify_cancel()

@@ -43,10 +43,7 @@ class HangDetector:
         self._timer.cancel()
 
     def _check(self) -> None:
-        """Call `on_hung` if the monitored process has owed a response without running for HANG_TIMEOUT_S.
-
-        Otherwise schedule the next check. The marker identifies the pending response, and is None if there is none.
-        """
+        """Call `on_hung` if the process has owed a response without running for HANG_TIMEOUT_S."""
         marker = self._pending_marker()
         if marker is None or marker != self._last_marker:
             self.waited_s = 0.0

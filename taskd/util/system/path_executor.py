@@ -31,10 +31,9 @@ class PathExecutor:
     """
 
     def __init__(self, description: str, consequence: str) -> None:
-        """Prepare to run blocking calls on a disk that may hang, in one background thread.
+        """Prepare to run blocking calls on a disk that may hang.
 
-        `description` says what is on that disk and `consequence` what a hang prevents. Both go into the problem that
-        reports a hang.
+        For the error message, `description` names what is on that disk, and `consequence` what a hang prevents.
         """
         self.on_recovered: Callable[[], object] = lambda: None  # called when a timed-out call finally returns
         self._description = description
@@ -46,7 +45,7 @@ class PathExecutor:
         self._hanging_call: asyncio.Future[Any] | None = None  # the call that was running when a caller timed out
 
     async def run(self, call: Callable[[], Result]) -> Result:
-        """Run a blocking file operation in this path's own thread, so that a hung disk cannot block the loop.
+        """Run `call` in the executor's thread, so that a hung disk cannot block the event loop.
 
         Raises DiskUnresponsive after HANG_TIMEOUT_S, OSError, or whatever `call` raises.
         """

@@ -100,10 +100,7 @@ class _JournalState:
 
 
 def _snapshot_records(first: _JournalChange, ended: list[AttemptEnded]) -> Iterator[bytes]:
-    """Yield the records of a compacted journal: `first`, then the unacknowledged outcomes in `ended`.
-
-    `first` holds the rest of the live state. The outcomes are split into records of about RECORD_BYTES each.
-    """
+    """Yield the records of a compacted journal: `first`, then the outcomes in batches of about RECORD_BYTES."""
     yield pack_record(_encode(first))
     batch: list[AttemptEnded] = []
     size_bytes = 0
@@ -338,9 +335,9 @@ class _Rewrite:
 
 
 def _replay(path: Path) -> tuple[_JournalState, int, Ending]:
-    """Rebuild the worker's state from its journal file, up to the first invalid record.
+    """Rebuild the worker's state from its journal, up to the first invalid record.
 
-    Returns the state, the length of the valid prefix, and an `Ending` that tells whether the rest is corrupt.
+    Returns the state, the length of the valid prefix, and what follows it.
     """
     state = _JournalState()
     with path.open("rb") as file:

@@ -38,10 +38,9 @@ class DirectoryReader:
         self._error.add_done_callback(lambda _: on_done())
 
     async def run_query(self, query: FileQuery) -> bytes:
-        """List or pack files in a command's directory, and return the result as a msgpack-encoded FoundFiles.
+        """Run a shim to list or pack files in a command's directory, and return a msgpack-encoded FoundFiles.
 
-        A shim process runs the query, because the worker itself cannot read that directory. Raises NotFound if the
-        directory is gone, and Unavailable on any other failure.
+        Raises NotFound if the directory is gone, and Unavailable on any other failure.
         """
         try:
             local, remote = socket.socketpair()
@@ -64,10 +63,7 @@ class DirectoryReader:
         raise (NotFound if error.type == DIRECTORY_GONE else Unavailable)(error.message)
 
     def _start_message(self, query: FileQuery) -> StartProcess:
-        """Build the supervisor request for a shim that lists or packs the files in a task's directory.
-
-        The worker itself cannot read that directory.
-        """
+        """Build the supervisor request that starts the shim for this query."""
         directory = query.directory
         files_socket, secret = self._files
         return StartProcess(

@@ -210,7 +210,7 @@ class HttpRunner:
         await self._calls.close()
 
     def _on_call_done(self, key: AttemptKey, task: asyncio.Task[CallResult]) -> None:
-        """Report the outcome of an attempt whose call returned, raised or was canceled."""
+        """Report the outcome of an attempt whose call returned, raised or was cancelled."""
         running = self._running.pop(key)
         running.timer.cancel()
         if task.cancelled():

@@ -50,11 +50,7 @@ class CallsAsTaskUser:
         """No-op: processes are started on demand."""
 
     async def call(self, key: AttemptKey, spec: TaskSpec) -> CallResult:
-        """Make an attempt's HTTP request from a helper process, so that it does not have the daemon's privileges.
-
-        There is one helper per task owner and `origin` (whether a scheduler or a worker submitted the task), started on
-        demand.
-        """
+        """Make an attempt's HTTP call in the process for its owner and origin, without the daemon's privileges."""
         # A service's URL may contain a password. Without an origin, the process runs as the handler user, so the
         # owner's commands cannot read its memory.
         origin = spec.origin if spec.type == "http" else ""
@@ -74,10 +70,9 @@ class CallsAsTaskUser:
             await asyncio.wait([process.exited for process in self._processes], timeout=CLOSE_TIMEOUT_S)
 
     def _get_or_start_process(self, owner: str, origin: str) -> HttpProcess:
-        """Find or start the helper process that makes HTTP calls as the task user for this owner and origin.
+        """Find or start the process for this owner and origin. Raises OSError.
 
         Before starting one, all idle processes except the most recent IDLE_PROCESSES_MAX are stopped, to save memory.
-        Raises OSError.
         """
         usable = [process for process in self._processes if process.is_usable]
         for process in usable:

@@ -197,8 +197,7 @@ class PythonRunner:
     def _build_reuse_key(self, spec: TaskSpec) -> ProcessKind:
         """Return everything that must match for this task to run in an existing Python process.
 
-        That includes the owner, the Executor, the interpreter and the uploaded modules. Raises msgspec.DecodeError or
-        ValueError if the params are invalid.
+        Raises msgspec.DecodeError or ValueError if the params are invalid.
         """
         params = _decode_params(spec.params)
         files = spec.files or FilesSpec()
@@ -312,10 +311,10 @@ class PythonProcess:
         self._timer = self._loop.call_later(delay_s, callback)
 
     def _pending_read_marker(self) -> int | None:
-        """Return the reply count while the process has not read the task that it was sent, otherwise None.
+        """Return HangDetector's marker: the reply count while a sent task is unread, otherwise None.
 
-        HangDetector polls this, and reports a hang if the value stays the same for too long. None suspends monitoring:
-        before the first reply and after a task has been read, because both setup and calls can take arbitrarily long.
+        The process is not monitored before its first reply or after it has read its task, because both setup and calls
+        can take arbitrarily long.
         """
         is_due = self._reply_count > 0 and self.request is not None and self._requests.has_unread_data
         return self._reply_count if is_due else None

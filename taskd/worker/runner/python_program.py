@@ -135,10 +135,7 @@ class Process:
         self._is_started = True
 
     def _update_variables(self, payload: dict[str, Any], files: ReceivedFiles) -> None:
-        """Copy the submitting program's global variables into `__main__`, so that its functions can use them.
-
-        The process is reused across calls, so this is skipped if the same snapshot of the variables is already loaded.
-        """
+        """Load the client's global variables into `__main__`, unless the same snapshot is already loaded."""
         if "variables" not in payload or payload["variables"] == self._loaded_snapshot:
             return
         self._loaded_snapshot = None  # If loading fails halfway, no snapshot is complete.
@@ -437,10 +434,9 @@ def _make_importable(files: ReceivedFiles, name: str) -> str:
 
 
 def _is_shared(root: str, inode: int, archive: zipfile.ZipFile) -> bool:
-    """Whether the client's module directory `root` is also mounted here, as on a shared file system.
+    """Whether the client's module directory `root` is also mounted here, with the same contents as `archive`.
 
-    If so, modules are imported from it rather than from the unpacked `archive`. It must have the client's `inode` and
-    the same file contents as the archive.
+    If so, modules are imported from it rather than from the unpacked archive.
     """
     try:
         if os.stat(root).st_ino != inode:

@@ -134,9 +134,9 @@ class Runner:
             runner.start(batch)
 
     def _apply_steps(self, requests: list[LaunchRequest]) -> list[LaunchRequest]:
-        """Pass launch requests through the pre-launch hooks (`steps`), each of which may modify or reject them.
+        """Run launch requests through the pre-launch `steps`, each of which may modify or reject them.
 
-        Returns the accepted requests. The others are reported as rejected.
+        Returns the accepted requests, and reports the others as rejected.
         """
         for step in self._steps:
             accepted = []

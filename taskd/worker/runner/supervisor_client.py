@@ -267,11 +267,9 @@ class SupervisorClient:
                 self._fail_start(name, reason)
 
     def _send_start(self, message: msg.StartProcess, files: Sequence[int]) -> None:
-        """Ask the supervisor to start a process, passing it the descriptors in `files`.
+        """Send a start request with a new ticket, which allows withdrawing it until the supervisor accepts it.
 
-        The request carries a ticket: an eventfd that only one side can consume, either the supervisor to start the
-        process or the worker to withdraw the request. While disconnected, the request is queued, and gets its ticket
-        when it is sent.
+        While disconnected, the request is queued, and gets its ticket when it is sent.
         """
         if self._has_protocol_mismatch:
             close_all(files)
@@ -292,11 +290,7 @@ class SupervisorClient:
         self._send(message, [*files, supervisor_end])
 
     def _withdraw(self, name: str) -> bool:
-        """Cancel the request to start process `name`. Return False if the supervisor has already accepted it.
-
-        A request that was sent carries a ticket that only one side can acquire, which settles the race with the
-        supervisor.
-        """
+        """Cancel the request to start process `name`. Return False if the supervisor has already accepted it."""
         if name in self._start_tickets:
             return acquire_ticket(self._start_tickets.pop(name))
         for index, (message, files) in enumerate(self._unsent_messages):
@@ -473,10 +467,7 @@ class SupervisorClient:
         return self._directory / "supervisor.log"
 
     def _spawn_supervisor(self) -> subprocess.Popen[bytes]:
-        """Start a supervisor in a separate session, so that it and its tasks can outlive this worker.
-
-        Called when there is no running supervisor to connect to.
-        """
+        """Start a supervisor in a separate session, so that it and its tasks can outlive this worker."""
         settings = msgspec.structs.replace(
             self._settings, directory=str(choose_task_root(Path(self._settings.directory)))
         )
@@ -552,10 +543,9 @@ class SupervisorClient:
                 self._on_exited(exit_event)
 
     def _on_exited(self, exit_event: msg.ProcessExited) -> None:
-        """Pass a process exit that the supervisor reported to the process's listener.
+        """Pass a process exit to its listener, or buffer it until `resume` attaches one.
 
-        A process that predates this worker has no listener until `resume` attaches one, so its exit is buffered. The
-        exit of a process that was already reported as lost is discarded.
+        The exit of a process that was already reported as lost is discarded.
         """
         self._drop_ticket(exit_event.name)
         self._last_signals.pop(exit_event.name, None)
@@ -607,9 +597,9 @@ class SupervisorClient:
             self._machine_check = None
 
     async def _keep_connected(self) -> None:
-        """Reconnect to the supervisor whenever the connection is lost, and probe it for hangs. Runs until cancelled.
+        """Reconnect whenever the connection is lost, and probe the supervisor for hangs. Runs until cancelled.
 
-        A supervisor that runs different code than this worker, as after an upgrade, is replaced once it is idle.
+        An outdated supervisor is replaced once it is idle.
         """
         while True:
             with contextlib.suppress(TimeoutError):
@@ -627,10 +617,7 @@ class SupervisorClient:
                 self._probe()
 
     def _probe(self) -> None:
-        """Count another interval of silence from the supervisor, and declare it hung after too many.
-
-        The first silent interval sends a liveness probe, to give an idle supervisor something to answer.
-        """
+        """Count another interval of silence from the supervisor, and declare it hung after too many."""
         if not self._silent_probes:
             self._send(msg.Probe())
         self._silent_probes += 1

@@ -35,11 +35,10 @@ def choose_task_root(worker_directory: Path) -> Path:
 
 
 def _try_claim(root: Path, link: Path) -> bool:
-    """Try to reserve `root` for this host's task directories by creating `link`, a symlink to it.
+    """Try to reserve the task root `root` for this host by creating `link`, a symlink to it.
 
-    `root` has the same path on every machine, so it is usable only if no other host shares it. Returns False on a
-    shared file system, or if another host's state directory has such a link. The link is created before that check, so
-    if two hosts race, at least one sees the other.
+    Returns False on a shared file system, or if another host's state directory has such a link. The link is created
+    before that check, so if two hosts race, at least one sees the other.
     """
     try:
         device = link.parent.stat().st_dev

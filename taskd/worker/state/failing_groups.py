@@ -25,11 +25,7 @@ class FailingGroups:
         self._paused_by: dict[GroupKey, AttemptKey] = {}
 
     def record_outcome(self, finished: AttemptEnded, spec: TaskSpec) -> None:
-        """Count an outcome, and pause its task group after an HTTP 503 or FAILURE_THRESHOLD consecutive failures.
-
-        The pause lasts until the leader acknowledges that outcome. It keeps a broken service from failing hundreds of
-        prefetched calls before the leader's circuit breaker reacts.
-        """
+        """Count an outcome, and pause its task group after an HTTP 503 or FAILURE_THRESHOLD consecutive failures."""
         group = task_group_key(finished.key.task_id, spec)
         if finished.outcome == _OK:
             self._failures.pop(group, None)
@@ -43,11 +39,9 @@ class FailingGroups:
                 del self._failures[next(iter(self._failures))]
 
     def paused_groups(self, unacknowledged: Container[AttemptKey], term: Term | None) -> Collection[GroupKey]:
-        """Return the task groups that keep failing here, and must not start until the leader has seen the failures.
+        """Return the task groups that must not start because the leader has not yet acknowledged their failures.
 
-        This covers the delay before the leader's circuit breaker reacts. `unacknowledged` holds the attempts whose
-        results the leader has not confirmed. Failures from other terms do not count, because the leader of `term` may
-        never see their tasks.
+        Failures from other terms do not count, because the leader of `term` may never see their tasks.
         """
         if self._paused_by:
             self._paused_by = {

@@ -23,13 +23,10 @@ NO_PROCESS = AttemptProgress(None, "waits for a process to run it", "starting")
 
 
 def update_idle_times(attempts: Collection[LaunchedAttempt]) -> bool:
-    """Update how long each attempt has made no progress outside its own code, such as in setup or an upload.
+    """Update each attempt's `idle_s`, and return whether any changed. Call this every IDLE_CHECK_S.
 
-    This `idle_s` is used to detect stalls. Returns whether any changed. Call this every IDLE_CHECK_S.
-
-    An attempt is not idle while one that it may be waiting for makes progress: an attempt in the same wait queue (see
-    `_wait_queue_key`) that was already launched when this one last advanced. Later attempts therefore cannot mask a
-    hung one.
+    An attempt is not idle while one that it may be waiting for makes progress: an attempt in the same wait queue that
+    was already launched when this one last advanced. Later attempts therefore cannot mask a hung one.
     """
     oldest_active_at: dict[tuple[str, str], float] = {}  # launch time of the oldest active attempt per wait queue
     for attempt in attempts:
@@ -50,11 +47,10 @@ def update_idle_times(attempts: Collection[LaunchedAttempt]) -> bool:
 
 
 def _wait_queue_key(attempt: LaunchedAttempt) -> tuple[str, str]:
-    """Return a key shared by attempts that may queue for the same resource, for stall detection.
+    """Return a key shared by attempts that may be waiting for each other.
 
-    An attempt does not count as stalled while an older one with the same key is making progress. Handler calls all wait
-    for the handler processes. Other attempts are grouped by owner and phase, because they share downloads, uploads and
-    the cache.
+    Handler calls all wait for the handler processes. Other attempts are grouped by owner and phase, because they share
+    downloads, uploads and the cache.
     """
     if attempt.spec.type not in BUILT_IN_TYPES and attempt.phase in ("", "starting"):
         return _HANDLER_PROCESSES

@@ -101,9 +101,9 @@ class LaunchedAttempt(Struct, eq=False):
         return max(worker_grace_s, self.spec.grace_s) if self.spec.resumes else worker_grace_s
 
     def update_progress(self, progress: AttemptProgress, now: float) -> bool:
-        """Record the runner's progress report on setup or result upload, and return whether it changed.
+        """Record progress reported by the runner, and return whether it changed.
 
-        Only a new phase or activity value counts as advancing; any other report keeps the previous idle time.
+        Only a new phase or activity value counts as advancing for stall detection.
         """
         previous = self.progress
         if previous is None or (previous.phase, previous.activity) != (progress.phase, progress.activity):

@@ -27,10 +27,7 @@ class ReportBatch:
         self._reported_at = -REPORT_S
 
     def add(self, started: Iterable[AttemptKey], finished: list[AttemptEnded]) -> None:
-        """Queue attempt starts and outcomes for the next report to the leader.
-
-        An attempt that finishes before its start was sent is reported only as finished.
-        """
+        """Queue starts and outcomes for the next report. An outcome supersedes its attempt's unsent start."""
         for key in started:
             self._started[key] = None
         if self._started:
@@ -48,10 +45,9 @@ class ReportBatch:
         self._finished = []
 
     def due_at(self, waiting_count: int, slots: int) -> float | None:
-        """Return when to send the batched attempt reports to the leader, or None if there are none.
+        """Return when to send the batch, or None if it is empty.
 
-        The leader sends more work only when it gets reports, so this returns 0 (immediately) if the worker's queue of
-        `waiting_count` attempts is about to run out.
+        Returns 0 (immediately) if `waiting_count` shows that the worker is about to run out of attempts.
         """
         if not self._started and not self._finished:
             return None

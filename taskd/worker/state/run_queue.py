@@ -129,10 +129,7 @@ class RunQueue:
     # -- Running -------------------------------------------------------------------------------------------------------
 
     def resume(self, key: AttemptKey, spec: TaskSpec) -> Allocation:
-        """Allocate the resources of an attempt that kept running across a worker restart.
-
-        This always succeeds, even if the worker's capacity has shrunk and the attempt no longer fits.
-        """
+        """Account for an attempt that survived a worker restart, even if the offer has shrunk and it no longer fits."""
         if spec.type == NOTIFY:
             self._running_notify_count += 1
             return _NOTIFY_ALLOCATION
@@ -174,7 +171,7 @@ class RunQueue:
         self.has_device_changes = True
 
     def _count_shared(self, allocation: Allocation, sign: int) -> None:
-        """Add (`sign` 1) or remove (-1) the slot usage of a handler call that takes only a fraction of a slot."""
+        """Add (`sign` 1) or remove (-1) the slot usage of a handler call that shares a slot."""
         self._sharing_count += sign
         if allocation.is_concurrent:
             self._concurrent_parts += sign * allocation.parts
@@ -277,10 +274,9 @@ class RunQueue:
         return SERVICE_TIMEOUT_S if type == "http" else 0.0
 
     def _exclusivity_allows(self, spec: TaskSpec) -> bool:
-        """Whether `spec` can start, given that an exclusive task must have the machine to itself.
+        """Whether `spec` can start, given that an exclusive task must run alone.
 
-        Nothing starts while an exclusive task runs. An exclusive task also waits for handler calls that share a slot:
-        they reserve no CPUs, so counting CPUs is not enough.
+        Counting CPUs is not enough, because calls in shared slots reserve none.
         """
         return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
 
@@ -293,10 +289,9 @@ class RunQueue:
                 yield key, spec, _NOTIFY_ALLOCATION
 
     def _estimate_slot_parts(self, type: str) -> int:
-        """Return the share of a slot, out of SLOT_PARTS, that a short handler call takes; 0 for a whole slot.
+        """Return how many of a slot's SLOT_PARTS a short handler call takes, or 0 if it takes a whole slot.
 
-        Short calls share a slot by queuing inside one process. The share is proportional to the handler's mean
-        duration, so that a full slot holds SHARED_WORK_S of work.
+        Parts are proportional to the handler's mean duration, so that a full slot holds SHARED_WORK_S of work.
         """
         mean_s = self._mean_s.get(type, 1.0)  # A handler that has never run counts as slow.
         if mean_s >= SHORT_CALL_S or type not in self._handler_types:
@@ -304,10 +299,9 @@ class RunQueue:
         return (ceil(mean_s * (SHORT_CALLS_MAX / SHARED_WORK_S)) or 1) * (SLOT_PARTS // SHORT_CALLS_MAX)
 
     def _has_slot(self, parts: int, is_concurrent: bool, running_count: int) -> bool:
-        """Whether the worker's slots can hold one more attempt alongside the `running_count` running ones.
+        """Whether `parts` of a shared slot are free, or a whole slot if `parts` is 0.
 
-        `parts` is the attempt's fraction of a shared slot, in units of 1/SLOT_PARTS, or 0 if it needs a whole slot.
-        Concurrent calls of async handlers (`is_concurrent`) and short calls are packed into separate slots.
+        Concurrent calls of async handlers and short calls are packed into separate slots.
         """
         whole_slots = running_count - self._sharing_count + (0 if parts else 1)
         short_slots = slots_for_parts(self._short_parts + (0 if is_concurrent else parts))

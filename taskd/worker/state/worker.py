@@ -259,7 +259,7 @@ class Worker:
 
     @property
     def _effective_offer(self) -> msg.Offer:
-        """The capacity to advertise to the leader: the normal offer, but with no slots while restarting or stopping."""
+        """The offer to advertise to the leader. It has no slots while the worker restarts or stops."""
         if self._keeps_tasks:
             return replace(self.offer, slots=0, unavailable_reason="restarting", unavailable_code="restart")
         if self.is_stopping:
@@ -362,10 +362,7 @@ class Worker:
             )
 
     def on_acknowledged(self, sender: int, message: msg.Acknowledged, now: float) -> None:
-        """Stop retaining the attempt outcomes that the leader has confirmed it recorded.
-
-        Before that, queued attempts of task groups that keep failing on this worker are handed back to the leader.
-        """
+        """Drop the outcomes that the leader has recorded."""
         # Do this first, because the acknowledgment releases failing task groups. The attempts waiting here were sent
         # before the leader saw the failures.
         self._requeue_failing_groups(now)
@@ -482,10 +479,9 @@ class Worker:
     # -- Node events ---------------------------------------------------------------------------------------------------
 
     def on_offer_changed(self, event: ev.OfferChanged, now: float) -> None:
-        """Apply a change in what this worker can run (its offer), and advertise it to the leader.
+        """Apply and advertise a new offer. All waiting attempts are requeued because they may no longer fit.
 
-        All waiting attempts go back to the leader, because they may no longer fit. Running attempts are preempted only
-        if the event requests it. Updates that change only `services` are rate-limited.
+        Updates that change only `services` are rate-limited.
         """
         previous_offer = self.offer
         self.offer = self._trimmed_offer(event.offer)
@@ -635,11 +631,7 @@ class Worker:
                 self._kill_stalled_attempts()
 
     def _on_attempt_deadline(self, kind: str, key: msg.AttemptKey, running: LaunchedAttempt, now: float) -> None:
-        """Handle an attempt's expired timer, whose `kind` is "timeout", "stop" (worker shutdown) or "grace".
-
-        The first two ask the attempt to terminate. When the grace period expires it is killed, except that a forced
-        stop aborts the result upload of a command that would not survive a restart.
-        """
+        """Terminate an attempt on timeout or worker shutdown, or kill it once its grace period expires."""
         if kind == "timeout":
             running.outcome_override = Outcome.TIMEOUT
             self._terminate(key, now, running.spec.grace_s)
@@ -668,9 +660,9 @@ class Worker:
                 self._effects.append(Kill(key))
 
     def _resend_overdue_outcomes(self) -> None:
-        """Resend outcomes that were already unacknowledged when we last sent the leader our list of attempts.
+        """Resend outcomes that were already unacknowledged at the last inventory.
 
-        A leader does not acknowledge an attempt that it does not know, but it may have learned of the task since then.
+        The leader may have learned of their tasks since then.
         """
         previously_unacknowledged = self._unacknowledged_at_last_inventory
         unacknowledged = self._unacknowledged
@@ -755,7 +747,7 @@ class Worker:
                 self._requeue(key, now, DELIVERY_BACKLOG_ERROR)
 
     def _send_reports(self, now: float) -> None:
-        """Send the leader the batched reports of started and finished attempts if due, or set a timer for them."""
+        """Send the batched starts and outcomes to the leader if they are due, or set a timer for them."""
         # Throttled calls start only as fast as in-flight calls finish, regardless of free slots.
         parallelism = len(self._running) if self._run_queue.has_throttled_calls else self.offer.slots
         due_at = self._report_batch.due_at(len(self._run_queue), parallelism)

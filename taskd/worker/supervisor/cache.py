@@ -131,11 +131,10 @@ class WorkerCache:
         return list(filter(is_unpacked, parts.names))
 
     def find_parts(self, requested: RequestedDirectories, shim: ShimKey) -> dict[str, str]:
-        """Find already unpacked copies of the data archives (parts) that an attempt needs, in the owner's cache.
+        """Map each data archive (part) that still needs unpacking to the owner's latest directory that contains it.
 
-        Returns the most recently used directory for each part, so that the shim can hard-link the files instead of
-        unpacking them. That directory is not reserved, so that an old version of the data never prevents a new one from
-        fitting.
+        The shim hard-links the files from there instead of unpacking them. That directory is not reserved, so that an
+        old version of the data never prevents a new one from fitting.
         """
         incomplete = (
             sizes
@@ -274,10 +273,7 @@ def _scoped_hash(value: object, uid: int, owner: str, origin: str) -> str:
 
 
 def _read_directory(dir_entry: os.DirEntry[str]) -> _CachedDirectory:
-    """Describe a cached data set or environment for eviction: its last use, owner, size and completeness.
-
-    Sizes come from recorded metadata, so the tree is not walked.
-    """
+    """Describe a cache directory from its recorded metadata, without walking the tree."""
     status = dir_entry.stat(follow_symlinks=False)
     recorded = recorded_usage(dir_entry.path)
     is_data = dir_entry.name.startswith("data-")

@@ -128,9 +128,9 @@ class CgroupTree:
         _write_control_file(group.path / "cgroup.procs", "0")
 
     def shared_shim_group(self) -> Cgroup:
-        """Return the cgroup that a shim moves to when it leaves its own to a large attempt (see shim_group.py).
+        """Return the cgroup for shims that left their task's (see shim_group.py). Raises OSError.
 
-        Creates it if needed. Raises OSError.
+        It is created if needed.
         """
         group = Cgroup(self.path / _SHARED_SHIM_GROUP)
         with contextlib.suppress(FileExistsError):

@@ -84,10 +84,7 @@ class DiskGuard:
         return [(name, error_info("DiskFull", reason))]
 
     def _update_baseline(self, directories: Mapping[str, Sequence[str]], free_bytes: int, files_max: int) -> None:
-        """Record the free space and each attempt's directory size, so that a runaway writer can be found later.
-
-        If the disk becomes nearly full, growth is measured against this baseline.
-        """
+        """Record the free space and each attempt's directory size, as the baseline for finding a runaway writer."""
         sizes = measure_directories(directories, files_max)
         with contextlib.suppress(OSError):
             # The walk races with writers, whose bytes then count as free space but not as growth. If that amounts to

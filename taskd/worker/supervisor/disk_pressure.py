@@ -64,11 +64,7 @@ class DiskReserve:
         self._path = f"{directory}/.reserve" if is_mount_point else f"{directory}.reserve"
 
     def fill(self) -> None:
-        """Grow the ballast file to its full size, if the disk has space to spare. Best effort.
-
-        The file holds back space that is released when the disk fills up, so that `taskd fetch` and `taskd exec` still
-        work.
-        """
+        """Grow the ballast file to its full size, if the disk has space to spare. Best effort."""
         with contextlib.suppress(OSError):
             disk = measure_disk(self._directory)
             size_bytes = min(RESERVE_BYTES, disk.total.size_bytes // DISK_SIZE_DIVISOR)

@@ -157,11 +157,7 @@ class DiskSpaceMonitor:
         self._loop.call_later(EVICTION_WAIT_S, lambda: self._complete_request(call))
 
     def after_response(self, callback: Callable[[], None]) -> None:
-        """Run `callback` once the worker has responded to our latest request to free disk space.
-
-        It runs immediately if no request is pending. This delays the report of a finished attempt until eviction is
-        done.
-        """
+        """Run `callback` once the latest space request completes or times out, or immediately if none is pending."""
         if self._pending_requests:
             self._pending_requests[max(self._pending_requests)].append(callback)
         else:
@@ -173,10 +169,7 @@ class DiskSpaceMonitor:
             self._record_freed(DiskUsage.total(item.usage for item in message.items))
 
     def on_response(self, response: msg.FreeSpaceResponse) -> None:
-        """Handle the worker's response to our request to free disk space by evicting files.
-
-        Sets `has_pressure` if space is critical and would not recover even if everything removable were evicted.
-        """
+        """Complete a space request, and flag disk pressure if further eviction cannot free enough space."""
         self._removable = response.removable
         disk = self.measure()
         if self._is_critical and disk.free.plus(response.removable).size_bytes < disk.recovery_bytes:
@@ -190,10 +183,7 @@ class DiskSpaceMonitor:
         self._next_request_at = 0.0
 
     def _complete_request(self, call: int) -> None:
-        """Finish a request for the worker to free disk space, and schedule the callbacks that wait for it.
-
-        Called on both the response and the timeout; the second call is a no-op.
-        """
+        """Complete a space request on its response or timeout, whichever is first, and schedule its callbacks."""
         if call in self._pending_requests:
             self._free_at_last_response = self.measure().free
             self._next_request_at = time.monotonic() + REQUEST_INTERVAL_S
@@ -300,10 +290,7 @@ class DiskSpaceMonitor:
         return True
 
     def _record_freed(self, usage: DiskUsage) -> None:
-        """Record disk space that an eviction or a finished upload just freed, and drop old records.
-
-        The records help decide whether a task that just failed ran out of space that was only temporarily taken.
-        """
+        """Record space freed by an eviction or upload, and drop records too old to explain a task failure."""
         now = time.monotonic()
         self._recently_freed.append((now, usage))
         while self._recently_freed[0][0] < now - FULL_DISK_S - 2 * EVICTION_WAIT_S:

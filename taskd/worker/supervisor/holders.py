@@ -33,7 +33,7 @@ class DirectoryHolders:
     """
 
     def __init__(self, path: str) -> None:
-        """Load the records of which attempt last ran in each `resume` directory, stored as symlinks in `path`."""
+        """Load the existing holder records."""
         self._path = path
         self._boot_id = BOOT_ID.read_text()[:8] if BOOT_ID.exists() else ""
         self._holders: dict[str, _Holder] = {}  # by directory name
@@ -56,10 +56,7 @@ class DirectoryHolders:
         return self._holders[name].attempt if name in self._holders else None
 
     def last_use(self, name: str) -> LastUse:
-        """Return which attempt last ran in a `resume` directory, when, and whether the machine has rebooted since.
-
-        After a reboot the directory may be corrupt, so a snapshot may be the better state to resume from.
-        """
+        """Return which attempt last ran in a `resume` directory, when, and whether the machine has rebooted since."""
         holder = self._holders[name]
         until_utc = time.time()
         with contextlib.suppress(OSError):
@@ -80,10 +77,7 @@ class DirectoryHolders:
             os.symlink(msgspec.json.encode(holder), f"{self._path}/{name}")
 
     def renew(self, name: str) -> None:
-        """Update the last-use time of a `resume` task's directory while its command runs.
-
-        `last_use` reads this time from the mtime of the symlink that records which attempt last ran there.
-        """
+        """Record that a `resume` directory is still in use, by updating the mtime that `last_use` reads."""
         with contextlib.suppress(OSError):
             os.utime(f"{self._path}/{name}", follow_symlinks=False)
 

@@ -50,10 +50,7 @@ class LargestHomeCheck:
         return self._last_problems
 
     def _start_helper(self) -> None:
-        """Measure the task users' home directories in a helper process, to report the largest when space is low.
-
-        Raises OSError.
-        """
+        """Start measuring the pool users' home directories in a helper process. Raises OSError."""
 
         def on_result(result: bytes) -> None:
             self._last_problems = _decode(result) if result else []

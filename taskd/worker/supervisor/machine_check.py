@@ -46,8 +46,7 @@ _decode_problems = msgspec.msgpack.Decoder(list[Problem]).decode
 def error_type(error: Exception) -> str:
     """Return the error type to report for an exception that prevented an attempt's start or result upload.
 
-    That is MACHINE_ERROR if the machine is at fault, so that the attempt is requeued or counts as lost instead of
-    failing. Otherwise it is the exception's class name.
+    MACHINE_ERROR makes the attempt be requeued or count as lost, instead of failing.
     """
     machine_errnos = (*_DISK_ERRNOS, *_LOST_SERVER_ERRNOS, *_LIMIT_ERRNOS)
     if isinstance(error, FilesCorrupt) or (isinstance(error, OSError) and error.errno in machine_errnos):
@@ -145,7 +144,7 @@ def check_processes(process_name: str, pid: int, margin: int) -> Problem | None:
 
 
 def _process_problem(process_name: str, pid: int) -> Problem:
-    """Build the problem report for a taskd process that cannot fork, with advice on finding the limit."""
+    """Build the problem for a taskd process that cannot fork."""
     advice = (
         "kill processes of the user who has the most: ps -eLo user= | sort | uniq -c; "
         f"or raise the limit that was reached: prlimit --pid {pid} --nproc; systemctl status {pid}"
@@ -205,11 +204,7 @@ class SupervisorCheck:
     def _start_helper(
         self, directory: str, margin: int, processes_max: int, on_problems: Callable[[list[Problem]], None]
     ) -> None:
-        """Check that a task could write to `directory` and start processes, in a child that runs as the task user.
-
-        `margin` multiplies the amounts that must be free. `on_problems` is called later with the findings. Raises
-        OSError.
-        """
+        """Check the disk and the process limit in a child process that runs as the task user. Raises OSError."""
 
         def run_checks() -> bytes:
             self._user.become(processes_max)

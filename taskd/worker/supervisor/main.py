@@ -122,10 +122,9 @@ class SupervisorServer:
         self._exit_when_done()
 
     def _exit_when_done(self) -> None:
-        """During shutdown, poll until all task processes have exited, then stop the supervisor's event loop.
+        """Stop the event loop once all task processes have exited and any connected worker has their outcomes.
 
-        If a worker is connected, also wait until it has recorded their outcomes; otherwise it would report them as
-        lost.
+        The worker would report unrecorded outcomes as lost.
         """
         if self._supervisor.is_idle or (self._channel is None and not self._supervisor.has_processes):
             self._loop.stop()
@@ -196,7 +195,7 @@ class SupervisorServer:
             self._on_request(channel, message)
 
     def _on_request(self, channel: FrameChannel, message: msg.FromWorker) -> None:
-        """Pass a worker's command, such as starting or stopping a process, to the matching `Supervisor` method."""
+        """Dispatch a worker's message to the matching `Supervisor` method."""
         if isinstance(message, msg.Configure):
             self._supervisor.on_configure(message)
         elif isinstance(message, msg.StartProcess):
@@ -318,9 +317,9 @@ def _open_listener(settings: SupervisorSettings) -> socket.socket:
 
 
 def _load_user_pool(settings: SupervisorSettings, task_user: TaskIdentity) -> OwnerUsers | None:
-    """Return the pool of Unix accounts that gives each owner's tasks a separate user, or None if there is none.
+    """Return the pool of per-owner task users, if any.
 
-    Only the system service's supervisor has one, because daemons look for the accounts' leases in its directory.
+    Only the system service's supervisor has one, because daemons look for leases in its directory.
     """
     if f"{settings.directory}/users" != user_pool.DIRECTORY:
         return None

@@ -21,10 +21,7 @@ class OwnerUsers:
     """
 
     def __init__(self, leases: Leases, groups: tuple[int, ...]) -> None:
-        """Look up the pool of system users that tasks run as, and which are already leased to an owner.
-
-        Accounts that do not exist, or have UID or GID 0, are skipped. Each user gets the supplementary `groups`.
-        """
+        """Look up the pool users and their leases, skipping accounts that are missing or have UID or GID 0."""
         self.leases = leases
         self._identities: dict[str, TaskIdentity] = {}
         for name in NAMES:
@@ -43,10 +40,7 @@ class OwnerUsers:
         return bool(self._identities)
 
     def get_or_lease_user(self, lease: Lease) -> TaskIdentity | str:
-        """Return the system user to run an owner's tasks as, or a message that explains why none is available.
-
-        Each (owner, origin) pair leases its own user from a pool on first use, which isolates it from the others.
-        """
+        """Return the pool user for this owner and origin, leasing one if needed, or the reason none is available."""
         try:
             name = self._user_names_by_lease.get(lease)
             if name is None or self.leases.get(name) != lease:  # An administrator may have freed the user.

@@ -59,10 +59,10 @@ class _Index(Struct, forbid_unknown_fields=True):
 
 
 def scratch_name(directory: DirectoryId) -> str:
-    """Return the name of an attempt's scratch directory: digests of (owner, origin) and of its fencing token.
+    """Return a scratch directory's name: digests of (owner, origin) and of the attempt's fencing token.
 
-    The name is short because Unix socket paths inside it have a length limit. All attempts and retries of a `resume`
-    task share one directory, so `fence` then identifies the retry chain.
+    The name is short because Unix socket paths have a length limit. With `resume`, the retry chain takes the place of
+    the attempt.
     """
     return f"{owner_digest(directory.owner, directory.origin)}-{_digest(directory.fence)}"
 
@@ -109,10 +109,9 @@ class ScratchDirectories:
         return self.holders.resolve_directory(scratch_name(directory))
 
     def last_use(self, name: str) -> LastUse | None:
-        """Return which attempt last ran in a `resume` task's directory, when, and in what state it left it.
+        """Return the last use of a `resume` task's directory, or None if it is gone or is not such a directory.
 
-        The worker uses this to decide whether to resume from the directory or from a snapshot. Returns None if the
-        directory is gone or does not belong to a `resume` task.
+        The worker uses this to choose between resuming from the directory and from a snapshot.
         """
         if name not in self.holders or self.state(name) == "gone":
             return None
@@ -218,10 +217,7 @@ class ScratchDirectories:
         return self._directory_path(name)
 
     def release(self, name: str) -> None:
-        """Undo one `acquire`, so that the directory can be evicted once no process uses it.
-
-        The on-disk index omits directories that are in use, so releasing a retained one marks the index dirty.
-        """
+        """Undo one `acquire`. A retained directory can then reappear in the index, so this marks the index dirty."""
         self._in_use[name] -= 1
         if not self._in_use[name]:
             del self._in_use[name]
@@ -238,10 +234,9 @@ class ScratchDirectories:
         self._retained[name].task = task
 
     def retain(self, name: str, usage: DiskUsage | None, ran_s: float, *, is_unsaved: bool = False) -> None:
-        """Keep a scratch directory after its command exits, and record the facts that decide when it is evicted.
+        """Retain a directory after its command exits. If `usage` is None, a helper measures it later.
 
-        `ran_s` is added to the total time that commands have run in it. `is_unsaved` marks it as holding work that is
-        stored nowhere else. If `usage` is None, a helper measures it later.
+        `is_unsaved` means that it holds work that is stored nowhere else.
         """
         self.on_command_started(name)
         previous = self._retained[name]
@@ -343,11 +338,7 @@ class ScratchDirectories:
                 self.remove(item.name)
 
     def _measure_next_batch(self) -> None:
-        """Measure the disk usage of one user's unmeasured scratch directories in the background. Raises OSError.
-
-        A helper process does it as that user, because the supervisor never opens their files. No-op while a helper is
-        running.
-        """
+        """Start a helper that measures one user's unmeasured directories, unless one is running. Raises OSError."""
         if self._is_measuring or not self.unmeasured:
             return
         uids = self._next_to_measure()

@@ -29,7 +29,6 @@ class SetupProgress:
     """The setup of one process, from its assignment to a shim until its command starts. Times are monotonic."""
 
     def __init__(self, shim_pid: int, now: float) -> None:
-        """Start tracking the progress of a command's setup, measured from the resource usage of its shim process."""
         self.unpacked_bytes = 0  # by the current step
         self._shim_pid = shim_pid
         self._step = STARTING_STEP
@@ -38,7 +37,7 @@ class SetupProgress:
         self._report_at = now + STARTING_REPORT_AFTER_S
 
     def start_step(self, step: SetupStep, now: float) -> None:
-        """Record that an attempt's setup has moved on to `step`, and schedule a progress report about it."""
+        """Record that setup has moved on to `step`, and schedule a progress report."""
         self.unpacked_bytes = 0
         self._step = step
         self._report_at = min(self._report_at, now + REPORT_AFTER_S)
@@ -48,10 +47,10 @@ class SetupProgress:
         return now >= self._report_at
 
     def build_report(self, now: float) -> AttemptProgress:
-        """Return a progress report on the current setup step, such as installing packages, and schedule the next.
+        """Return the current step's progress for the worker, and schedule the next report.
 
-        Its activity counter increases only if the step has done measurable work since the last increase, which shows
-        the worker that it is not stuck.
+        The activity counter increases if the step has done measurable work, which shows the worker that it is not
+        stuck.
         """
         self._report_at = now + REPORT_INTERVAL_S
         step = self._step

@@ -10,10 +10,9 @@ import os
 
 
 def make_ticket() -> tuple[int, int]:
-    """Create an eventfd that only one side can consume, and return descriptors for the worker and supervisor.
+    """Create a start request's one-shot token, and return descriptors for the worker and the supervisor.
 
-    The supervisor consumes it to start a process, and the worker to withdraw the start request, so the two cannot race.
-    Raises OSError.
+    See `acquire_ticket`. Raises OSError.
     """
     ticket = os.eventfd(1, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
     try:
@@ -26,8 +25,8 @@ def make_ticket() -> tuple[int, int]:
 def acquire_ticket(descriptor: int) -> bool:
     """Try to consume a start request's one-shot token, and return whether the caller got it first.
 
-    The worker and the supervisor share this eventfd to settle a race. If the supervisor is first, it starts the
-    process. If the worker is first, the request is withdrawn. Closes the descriptor.
+    If the supervisor is first, it starts the process. If the worker is first, the request is withdrawn. Closes the
+    descriptor.
     """
     try:
         os.eventfd_read(descriptor)

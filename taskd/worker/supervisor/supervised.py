@@ -181,10 +181,7 @@ class SupervisedProcess:
 
     @property
     def written_directories(self) -> list[str]:
-        """The directories that this process can write to, which are measured to find what is filling the disk.
-
-        Empty if it has no shim, or only reads a task's directory.
-        """
+        """The directories that this process can fill, which are measured to find what is filling the disk."""
         if self.shim is None or self.start.is_reader:
             return []
         if self._directory_path:
@@ -231,10 +228,7 @@ class SupervisedProcess:
             self._assign_to(self.shim, cache_paths, cgroups)
 
     def _reject_other_users_directory(self) -> None:
-        """Reject the start because the earlier attempt's directory belongs to another system user.
-
-        For a `resume` task, the directory is also moved aside, so that the next attempt starts from a snapshot.
-        """
+        """Reject the start because the earlier attempt's directory belongs to another system user."""
         if self.start.chain:
             with contextlib.suppress(OSError):
                 self._directories.displace(self._directory_name)  # The next attempt starts from a snapshot.
@@ -268,7 +262,7 @@ class SupervisedProcess:
             self._has_freezer = True
 
     def _assign_to(self, shim: ShimHandle, cache_paths: _CachePaths, cgroups: CgroupTree | None) -> None:
-        """Hand the command and its open files to a shim, the helper process that runs it, and start the timeout."""
+        """Record the start, and send the command and its open files to the shim."""
         start = self.start
         self.started_utc = time.time()
         self._started_at = time.monotonic()
@@ -339,8 +333,7 @@ class SupervisedProcess:
     def resend_status(self) -> None:
         """Send the worker the process's current progress, snapshot status and peak memory, if it has any.
 
-        Used when these change, and for a worker that may have missed them: one that missed the end of setup would
-        abandon the attempt.
+        A worker that missed the end of setup would otherwise abandon the attempt.
         """
         has_reported = self._progress is not None or self._snapshot_status is not None or self._memory_peak_bytes
         if has_reported and not self._is_finishing:
@@ -389,11 +382,7 @@ class SupervisedProcess:
             self.shim.send(message)
 
     def check_deadlines(self, now: float) -> None:
-        """Abort an attempt whose shim has missed a deadline, and report slow setup or a blocked shim as progress.
-
-        The shim is the helper process that runs the command. It is overdue if it does not report an outcome in time
-        after a timeout or kill. `now` is monotonic.
-        """
+        """Abort the attempt if its shim is overdue at the monotonic time `now`, and report the phase's progress."""
         if self._is_finishing:
             return
         if self._delivery is not None:
@@ -594,11 +583,11 @@ class SupervisedProcess:
         disk_space.after_response(on_space_freed)
 
     def _ran_out_of_space(self, outcome: Outcome, report: Report, since: float) -> bool:
-        """Whether the attempt failed for lack of disk space, other than by reporting how much it needed.
+        """Whether the attempt ran out of disk space without knowing how much it needed.
 
-        If so, freeing space may let a retry succeed. The supervisor's own measurement must confirm this, because the
-        task's error may concern another disk or be made up; for a failed command, a full disk counts from the monotonic
-        time `since`. The result is exact only once the removals in progress have finished.
+        The supervisor's measurements must confirm this, because the task's error may concern another disk or be made
+        up. For a failed command, those since the monotonic time `since` count. The result is exact only once the
+        removals in progress have finished.
         """
         if self._is_out_of_space:  # An installer removes its files when it fails, so the disk was full only briefly.
             return not self._free_bytes_needed and self._disk_space.was_low_on_space(self._started_at)

@@ -131,11 +131,7 @@ class Supervisor:
     # -- Worker connections --------------------------------------------------------------------------------------------
 
     def on_connect(self, message: msg.Connect) -> None:
-        """Bring a worker daemon that has just connected up to date, and adopt its environment for new tasks.
-
-        The supervisor outlives worker restarts, so it resends the outcomes that no worker has journaled yet and the
-        status of the running processes.
-        """
+        """Adopt a newly connected worker's environment, and send it the unrecorded outcomes and process statuses."""
         self._process_environment = replace(
             self._process_environment, variables={**message.environment, "TASKD_WORKER": message.worker}
         )
@@ -185,10 +181,9 @@ class Supervisor:
         self._gpus.configure(message.gpus)
 
     def on_start(self, message: msg.StartProcess, files: list[int]) -> None:
-        """Start a process for the worker once pending disk space requests complete, unless it is a duplicate.
+        """Start a process once pending space requests complete, unless the request is withdrawn or a duplicate.
 
-        The last of `files` is a one-shot token (an eventfd). If the worker consumed it first, the request is withdrawn
-        and nothing starts.
+        The last of `files` is the start ticket (see start_ticket.py).
         """
         is_withdrawn = not acquire_ticket(files.pop())
         if is_withdrawn or message.name in self._processes or message.name in self._finished_processes:
@@ -290,7 +285,7 @@ class Supervisor:
         return [pressure_problem(self._directory, disk, directories)]
 
     def unpacked_parts(self, parts: msg.DataParts) -> list[str]:
-        """Return which of a data set's archives are already unpacked in the worker's cache, or [] on error."""
+        """Return the archives in `parts` that are already unpacked in the cache, or [] on error."""
         try:
             return self._cache.unpacked_parts(parts)
         except OSError:
@@ -318,10 +313,7 @@ class Supervisor:
         return [None if use is None else replace(use, free_bytes=free_bytes) for use in uses]
 
     def on_disk_message(self, message: msg.ListStored | msg.RemoveStored | msg.FreeSpaceResponse) -> None:
-        """Handle a disk cleanup message from the worker: list stored items, delete some, or note freed space.
-
-        The supervisor owns the scratch directories and the cache, but the worker decides what to evict.
-        """
+        """Handle an eviction message. The supervisor owns the directories, but the worker decides what to evict."""
         if isinstance(message, msg.FreeSpaceResponse):
             self._disk_space.on_response(message)
         elif isinstance(message, msg.RemoveStored):

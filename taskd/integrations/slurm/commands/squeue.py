@@ -157,7 +157,7 @@ def _find_matching_jobs(job_filter: JobFilter) -> list[Job]:
 
 
 def _layout(options: OptionValues) -> Layout[Job]:
-    """Choose the output columns: those that the user's format option specifies, or else a built-in format."""
+    """Return the output columns from the format options, or else a built-in format."""
     if FORMAT_BY_NAMES in options and FORMAT not in options:
         return Layout.by_names(options.text(FORMAT_BY_NAMES), COLUMNS)
     if FORMAT in options:

@@ -62,8 +62,7 @@ class CallReader:
     def _with_inputs(self, call: Call) -> Call:
         """Point a call's TASKD_INPUTS, the file with its dependencies' results, at the descriptor we received.
 
-        Only the worker can open the original path. Calls with the same path share one open file, and only the first of
-        them in a frame carries a descriptor.
+        Calls with the same path share one open file. Only the first of them in a frame carries a descriptor.
         """
         path = call.env.get(INPUTS_VARIABLE, "")
         inputs = self._open_inputs.get(path)

@@ -156,9 +156,9 @@ class CallRunner:
         return {"took": time.perf_counter() - started_at, "calls": results}, first_error
 
     def cancel(self, number: int) -> bool:
-        """Mark call `number` as terminated, from another thread. If it is a running async call, cancel it.
+        """Mark a call as terminated, from another thread. If it is a running async call, cancel it.
 
-        Returns whether it did. Otherwise the caller must interrupt the handler with SIGTERM.
+        Returns False if it was not cancelled, in which case the caller must interrupt the handler with SIGTERM.
         """
         self.terminated_call = number
         task = self._task
@@ -199,7 +199,7 @@ class CallRunner:
         """Handle the asyncio tasks that the call left running, and return a warning if there are any.
 
         They may keep running if the call succeeded and they all belong to libraries, such as a connection pool.
-        Otherwise they are canceled, and this process must exit.
+        Otherwise they are cancelled, and this process must exit.
         """
         assert self._leftover_tasks is not None
         self._has_used_loop = False

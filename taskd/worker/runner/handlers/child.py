@@ -253,10 +253,10 @@ class Child:
         return read_output_since(self._process.stdout, self._process.stderr, *self.page.output_offsets)
 
     def read_output(self, number: int, stream: Stream, offset: int) -> tuple[int, bytes] | None:
-        """Read the output of this process's call `number` from `offset` on, or return None unless it is running.
+        """Return the actual offset and the next output of a call from `offset`, or None unless it is running.
 
-        Returns the offset at which the data really starts, and the data. That offset is later than requested if older
-        output has been discarded. Both offsets are relative to the start of the call's output.
+        The actual offset is later than requested if older output was discarded. Both are relative to the start of the
+        call's output.
         """
         if number not in self.outstanding or self.page.last_started != number:
             return None
@@ -268,17 +268,16 @@ class Child:
         return (start - call_start, data) if self.page.last_started == number else None
 
     def _pending_start_marker(self) -> int | None:
-        """Return a progress value for HangDetector, to detect a process that is stuck between two calls.
+        """Return HangDetector's marker: the last started call's number if the next is due to start, else None.
 
-        While a call is due to start, this is the number of the last one started, so it stays constant if the process
-        hangs. It is None (not monitored) while the process is idle or running a call, however long that takes.
+        A process is not monitored while it is idle or running a call, however long that call takes.
         """
         last_started = self.page.last_started
         next_due = next(iter(self.outstanding), 0)
         return last_started if next_due > last_started else None
 
     def _on_hung(self) -> None:
-        """Kill this handler process because it no longer accepts calls, so that a new one replaces it."""
+        """Kill a process that no longer accepts calls, so that a new one replaces it."""
         log_runner_event(
             logging.WARNING, "a handler process is not accepting calls and is being replaced", process=self.pid
         )
@@ -322,9 +321,9 @@ class Child:
             self._owner.on_progress_reported(self, message)
 
     def _on_calls_returned(self, returned: CallsReturned) -> None:
-        """Requeue the unstarted calls that the handler process gave up, so that they can run elsewhere.
+        """Pass the unstarted calls that the process returned on to the pool.
 
-        A process that gives up calls that the pool did not recall violates the protocol and is killed.
+        A process that returns calls that were neither recalled nor terminated is killed.
         """
         if returned.last > self._returnable_up_to:  # Otherwise a call could bounce between processes forever.
             self.on_protocol_error()

@@ -26,7 +26,7 @@ from taskd.worker.runner.handlers.messages import Done, ProgressReported, Ready,
 from taskd.worker.runner.handlers.process_manager import ProcessManager, describe_status
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
-# Minimum delay between canceling a call and killing its process. Otherwise `grace=0` would kill other users' calls.
+# Minimum delay between cancelling a call and killing its process. Otherwise `grace=0` would kill other users' calls.
 GRACE_S_MIN = 2.0
 IDLE_CHECK_INTERVAL_S = 60.0  # How often idle extra processes are retired.
 
@@ -141,8 +141,7 @@ class ConcurrentCalls:
     def find_output(self, task_id: bytes, attempt: int) -> OutputReader | None:
         """Return an always-empty output reader if this attempt is a running concurrent call, or else None.
 
-        Concurrent calls share a process and have no separate output. The reader only lets a follower wait until the
-        call finishes.
+        Concurrent calls have no separate output. The reader only lets a follower wait until the call finishes.
         """
         for key in self._sent_calls:
             if (key.task_id, key.number) == (task_id, attempt):
@@ -234,10 +233,9 @@ class ConcurrentCalls:
         self._send_waiting()
 
     def on_requeued(self, child: Child, requests: list[LaunchRequest]) -> None:
-        """Treat a request to requeue calls as a protocol error: kill the process, and let the calls fail with it.
+        """Kill a process that returns calls, and let those calls fail with it.
 
-        A concurrent process starts every call immediately and never sends CallsReturned, so a handler must have written
-        to our pipe.
+        A concurrent process never sends CallsReturned, so a handler must have written to our pipe.
         """
         for request in requests:
             child.outstanding[self._sent_calls[request.key].number] = request

@@ -89,7 +89,7 @@ def serve_concurrently(pool: PoolConnection, page: SharedPage, setup: Setup) -> 
             except (SystemExit, KeyboardInterrupt) as error:
                 # If a call's asyncio task raises one of these, the loop stops. Only that call should fail.
                 process.is_exiting |= is_exit_request(error)
-            except (RuntimeError, asyncio.CancelledError) as error:  # A call stopped the loop or canceled us.
+            except (RuntimeError, asyncio.CancelledError) as error:  # A call stopped the loop or cancelled us.
                 _crash(error)
 
 
@@ -184,7 +184,7 @@ class ConcurrentProcess:
             outcome, report = Outcome.OK, Report(result=result_json(await self._call(handler, running)))
         except BaseException as error:  # SystemExit and KeyboardInterrupt also fail only this call.
             self.is_exiting |= is_exit_request(error)
-            if self._serve_task is not None and self._serve_task.cancelling():  # A call canceled all asyncio tasks.
+            if self._serve_task is not None and self._serve_task.cancelling():  # A call cancelled all asyncio tasks.
                 _crash(error)
             # Reuse `error`, which is deleted after this block. Any other name would keep the call's frames alive.
             if running.is_terminated:
@@ -233,16 +233,16 @@ class ConcurrentProcess:
                 self._has_calls.clear()
 
     def _on_executor_done(self, future: asyncio.Future[Any]) -> None:
-        """Mark this process for replacement if a call was canceled while waiting for `run_in_executor`.
+        """Mark this process for replacement if a call was cancelled while waiting for `run_in_executor`.
 
-        The thread itself cannot be canceled and may occupy the executor forever.
+        The thread itself cannot be cancelled and may occupy the executor forever.
         """
         self._has_abandoned_work |= future.cancelled()
 
     def _detect_blocked_loop(self) -> None:
         """Mark all running calls as `was_blocked` if the event loop stalled.
 
-        Such a call is not blamed if it times out, because another call may have used up its time. While calls are
+        If such a call times out, it counts as lost, because another call may have used up its time. While calls are
         running, this is called at least every REPORT_INTERVAL_S, so a much longer gap means a stall.
         """
         now = time.monotonic()
@@ -266,7 +266,7 @@ class ConcurrentProcess:
 def _watch_executors(loop: asyncio.AbstractEventLoop, on_done: Callable[[asyncio.Future[Any]], None]) -> None:
     """Patch `loop.run_in_executor`, on which `asyncio.to_thread` is built, to call `on_done` with each future.
 
-    This detects a call that is canceled while waiting for a thread. The thread keeps running, so the process must be
+    This detects a call that is cancelled while waiting for a thread. The thread keeps running, so the process must be
     replaced.
     """
     run_in_executor = loop.run_in_executor
@@ -286,7 +286,7 @@ def _exit_if_failed(call_task: asyncio.Task[None]) -> None:
 
 
 def _crash(error: BaseException) -> NoReturn:
-    """Exit immediately. The calls are then lost and rerun, whereas canceling them would make them fail."""
+    """Exit immediately. The calls are then lost and rerun, whereas cancelling them would make them fail."""
     with contextlib.suppress(OSError):
         os.write(2, f"{error!r}\n".encode(errors="backslashreplace"))
     os._exit(1)

@@ -18,9 +18,9 @@ from taskd.worker.supervisor import process_tree
 if TYPE_CHECKING:
     import asyncio
 
-SETTLE_S = 0.1  # Time for leftovers to finish on their own, such as an asyncio task that was canceled but not awaited.
+SETTLE_S = 0.1  # Time for leftovers to finish on their own, such as an asyncio task that was cancelled but not awaited.
 SETTLE_POLL_S = 0.005
-CANCEL_TIMEOUT_S = 2.0  # Time for the `finally` blocks of canceled asyncio tasks.
+CANCEL_TIMEOUT_S = 2.0  # Time for the `finally` blocks of cancelled asyncio tasks.
 NAMES_MAX = 5  # per warning
 _LIBRARY_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
 # These modules identify the helper processes that multiprocessing and joblib start once per program.
@@ -94,10 +94,7 @@ class LeftoverTasks:
         self._exempt_tasks: set[asyncio.Task[Any]] = set()
 
     def find(self, *, has_failed: bool) -> set[asyncio.Task[Any]]:
-        """Return the asyncio tasks that a handler call left running, after giving them SETTLE_S to finish.
-
-        Tasks passed to `keep` are exempt. `has_failed` says whether the call raised an exception.
-        """
+        """Return the asyncio tasks that a call left running after SETTLE_S, except those passed to `keep`."""
         # Run the loop once: asyncio starts new tasks to close async generators that only the traceback held.
         if has_failed:
             self._loop.run_until_complete(self._asyncio.sleep(0))
@@ -138,10 +135,9 @@ def processes_warning(names: list[str]) -> str:
 
 
 def tasks_warning(tasks: set[asyncio.Task[Any]], *, should_keep: bool) -> str:
-    """Return the warning for a handler call that left these asyncio tasks running.
+    """Return the warning for a call that left these asyncio tasks running.
 
-    `should_keep` means that they belong to a library, such as a connection pool, and stay alive instead of being
-    cancelled.
+    `should_keep` means that they belong to a library and are not cancelled.
     """
     names = _format_names([getattr(task.get_coro(), "__qualname__", task.get_name()) for task in tasks])
     if should_keep:

@@ -96,7 +96,7 @@ class RecallCalls(Control, frozen=True):
 class Terminate(Control, frozen=True):
     """Asks the process to stop a call, or to drop it if it has not started.
 
-    A running async call is canceled; any other running call gets an exception. The process then exits.
+    A running async call is cancelled; any other running call gets an exception. The process then exits.
     """
 
     number: int

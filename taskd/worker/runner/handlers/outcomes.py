@@ -22,7 +22,7 @@ _RUNNER_FILES = (declaring.__file__, hints.__file__)
 
 
 class Terminated(BaseException):
-    """Raised inside a handler whose task was canceled or timed out."""
+    """Raised inside a handler whose task was cancelled or timed out."""
 
     def __str__(self) -> str:
         return "the handler was interrupted at this point"

@@ -227,7 +227,7 @@ class HandlerPool:
                 child.recall_queued()
 
     def requeue_waiting(self) -> None:
-        """Return the calls that are still waiting for a handler process to the leader, unstarted."""
+        """Requeue the calls that are still waiting for a handler process."""
         waiting = self._waiting_calls + self._concurrent.pop_waiting()
         self._waiting_calls = []
         for request in waiting:
@@ -322,10 +322,9 @@ class HandlerPool:
         return None
 
     def recall(self, keys: Collection[AttemptKey]) -> None:
-        """Give up those of these calls that have not started, so that the leader can assign them elsewhere.
+        """Requeue those of these calls that have not started. Running calls continue.
 
-        Running calls continue. Calls that are queued inside a handler process are requeued later, once the process
-        returns them.
+        Calls that are queued inside a handler process are requeued later, once the process returns them.
         """
         for child in self._process_manager.children:
             matching_keys = [request.key for request in child.outstanding.values() if request.key in keys]
@@ -370,9 +369,9 @@ class HandlerPool:
                 return
 
     def _redistribute(self, requests: list[LaunchRequest]) -> None:
-        """Give other processes the unstarted calls that a process handed back or left behind when it died.
+        """Redispatch calls that a process returned, or had not started when it died.
 
-        Calls that were recalled or told to stop in the meantime go back to the leader instead.
+        Those that were recalled or terminated in the meantime go back to the leader instead.
         """
         still_needed: list[LaunchRequest] = []
         for request in requests:
@@ -428,9 +427,9 @@ class HandlerPool:
             self._on_progress([AttemptStarted(request.key, child.page.started_utc, message.sanitized_progress)], [])
 
     def on_exit(self, child: Child) -> None:
-        """Handle a handler process's exit: fail its current call, and move its queued calls to other processes.
+        """Handle a process exit: fail its current call, and move its queued calls to other processes.
 
-        An earlier call whose result never arrived is reported as lost instead of requeued, because it may have run.
+        An earlier call whose result never arrived is reported as lost, because it may have run.
         """
         last_started = child.page.last_started
         culprit = child.outstanding.pop(last_started, None)

@@ -89,9 +89,9 @@ class HandlerProcess:
         self._term_target = 0  # The number of the call that SIGTERM is meant for.
 
     def run(self, setup: Setup) -> None:
-        """Run the handler calls that the worker's process pool sends, in order, until it closes the stream.
+        """Run the pool's calls in order until it closes the stream.
 
-        This is the main loop of a handler subprocess. Raises SystemExit if this process has to be replaced.
+        Raises SystemExit if this process has to be replaced.
         """
         self._prepare(setup)
         threading.Thread(target=self._watch, name="taskd-watcher", daemon=True).start()
@@ -144,10 +144,7 @@ class HandlerProcess:
     # -- Calls ---------------------------------------------------------------------------------------------------------
 
     def _enqueue(self, calls: list[Call]) -> None:
-        """Queue calls read from the worker's handler pool, for the main thread to run.
-
-        Calls that the pool took back or terminated while they were in transit are dropped.
-        """
+        """Queue newly read calls, except those that the pool recalled or terminated while they were in transit."""
         with self._calls_lock:
             self._last_read_number = calls[-1].number
             if self._dropped_numbers or calls[0].number <= self._recalled_up_to:
@@ -221,10 +218,7 @@ class HandlerProcess:
         return self._calls_run > 0 and self._loaded_bytes <= limit_bytes < self._private_bytes()
 
     def _store_result(self, item: bytes) -> None:
-        """Buffer a call's encoded result in shared memory, where it survives a crash until its batch is sent.
-
-        If the buffer is full, its results are sent first.
-        """
+        """Buffer an encoded Done in the shared page, where it survives a crash. A full page is sent first."""
         with self._results_lock:
             if not self._page.add_result(item):
                 self._send_results()
@@ -286,8 +280,7 @@ class HandlerProcess:
     def _on_term(self, signal_number: int, frame: FrameType | None) -> None:
         """Handle SIGTERM by raising Terminated in the running call, or by exiting if there is none.
 
-        A signal from this process's watcher thread targets one call, and is ignored if that call has finished. An
-        external signal stops any call.
+        The watcher thread's signal targets one call; an external signal stops any call.
         """
         target = self._term_target
         self._term_target = 0
@@ -379,10 +372,7 @@ class HandlerProcess:
             self._interrupt_running_call(number)
 
     def _drop_if_unstarted(self, number: int) -> bool:
-        """Cancel the handler call with this sequence number, and return True, unless it has already started.
-
-        The call may be queued in this process, or not yet read from the pool's connection.
-        """
+        """Prevent an unread or queued call from starting. Returns False if it is too late."""
         with self._calls_lock:
             is_unread = number > self._last_read_number
             waiting = [call for call in tuple(self._calls) if call.number == number]
@@ -426,10 +416,7 @@ def _serve(pool: PoolConnection, page: SharedPage) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """Run a process that executes Python handlers for the worker's pool.
-
-    The arguments are the PoolConnection's descriptors, followed by that of the memory shared with the pool.
-    """
+    """Run a handler process. The arguments are the PoolConnection's descriptors, then the shared page's."""
     *connection_fds, page_fd = map(int, arguments)
     linux.prctl(linux.PR_SET_NAME, b"taskd-handlers")
     for descriptor in connection_fds:

@@ -142,10 +142,9 @@ class ProcessManager:
         return not self.broken_code
 
     def replace_all(self, setup: Setup, loaded: ProcessManager, *, count: int) -> None:
-        """Replace all handler processes with `count` new ones, reusing another manager's list of handlers.
+        """Replace all processes with `count` new ones, for the handlers that the manager `loaded` discovered.
 
-        The processes for concurrent calls use this to follow the pool's main manager, `loaded`, after it has imported
-        the modules.
+        The manager for concurrent calls uses this to follow the pool's main manager.
         """
         self._loop = asyncio.get_running_loop()
         self.handlers = loaded.handlers
@@ -267,10 +266,7 @@ class ProcessManager:
         return bool(self.handlers) and ready.has_failed_steps and bool(newly_failed_steps)
 
     def _replace_others(self, setup: Setup, child: Child | None) -> None:
-        """Restart the handler processes with a new `setup`, for example after the handler code was reloaded.
-
-        `child`, if given, already uses this setup and keeps running.
-        """
+        """Replace all processes except `child` with ones that use this setup."""
         self.setup = setup
         for other in self.children:
             if other is not child:
@@ -281,10 +277,9 @@ class ProcessManager:
         self.retry_now()
 
     def on_recycle_requested(self, child: Child, is_urgent: bool) -> None:
-        """Start a replacement for a handler process that asked to be restarted.
+        """Start a replacement for a process that asked to be restarted.
 
-        If `is_urgent`, it is told to exit and its queued calls are taken back. Otherwise it keeps working until the new
-        one is ready.
+        Unless `is_urgent`, the old process keeps working until the new one is ready.
         """
         if is_urgent:
             child.request_exit()
@@ -309,10 +304,7 @@ class ProcessManager:
             )
 
     def retry_now(self) -> None:
-        """Reset the backoff after failed starts, and start the missing handler processes immediately.
-
-        Called when the machine has recovered from the problem that made the starts fail.
-        """
+        """Reset the backoff after failed starts, and start the missing processes immediately."""
         self._failed_start_count = 0
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()

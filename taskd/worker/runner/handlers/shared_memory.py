@@ -40,10 +40,7 @@ class SharedPage:
 
     @staticmethod
     def create_memfd() -> int:
-        """Create the zeroed memory that the pool shares with a handler process, and return its descriptor.
-
-        Raises OSError.
-        """
+        """Create a new, empty page and return its descriptor. Raises OSError."""
         descriptor = linux.memfd_create("taskd-handler-page", allows_sealing=True)
         try:
             os.ftruncate(descriptor, PAGE_BYTES)
@@ -79,9 +76,9 @@ class SharedPage:
         words[_CALL_NUMBER] = number
 
     def add_result(self, item: bytes) -> bool:
-        """Save a call's result in shared memory, where the pool finds it if this process dies before sending it.
+        """Append a msgpack-encoded Done, which the pool recovers if this process dies before sending it.
 
-        `item` is a msgpack-encoded Done. Returns False if the page is full.
+        Returns False if the page is full.
         """
         results = self._words[_RESULTS]
         start = _ITEMS_OFFSET + (results & _LENGTH_MASK)
@@ -132,10 +129,7 @@ class SharedPage:
         return self._words[_STDOUT], self._words[_STDERR]
 
     def results(self) -> list[Done]:
-        """Recover the results that a handler process had not sent when it died, so that those calls do not rerun.
-
-        Returns an empty list if the process corrupted them.
-        """
+        """Return the results that the process had not sent when it died, or an empty list if it corrupted them."""
         try:
             return decode_done(self.frame()[HEADER_BYTES:]) if self.has_results else []
         except (msgspec.DecodeError, OverflowError, ValueError):

@@ -34,18 +34,17 @@ class Output:
         self._captures: dict[tuple[bytes, int], Capture] = {}  # by (task ID, attempt number)
 
     async def open(self, held_keys: Collection[AttemptKey]) -> None:
-        """Load the store of finished attempts' output, and move into it what a previous daemon left behind.
+        """Load the output archive, and add the files that a previous daemon left behind. Raises OSError.
 
-        `held_keys` are the attempts that are still running from that daemon, whose files stay in place. Raises OSError.
+        `held_keys` are the attempts that are still running from that daemon. Their files stay in place.
         """
         await asyncio.to_thread(self.archive.open)
         await asyncio.to_thread(self._archive_lost_outputs, {key.fence for key in held_keys})
 
     def _archive_lost_outputs(self, held_fences: set[str]) -> None:
-        """Archive the stdout and stderr files left by a previous daemon, except those of attempts that still run.
+        """Archive the output files left by a previous daemon, except those of the attempts in `held_fences`.
 
-        `held_fences` holds the fencing tokens of those attempts. The others were lost and have no report, so these
-        files are the only copy of their output. Empty files are deleted.
+        Their attempts were lost and have no report, so these files are the only copy. Empty files are deleted.
         """
         os.makedirs(self._directory, 0o700, exist_ok=True)
         for dir_entry in list(os.scandir(self._directory)):
@@ -70,10 +69,9 @@ class Output:
         return capture
 
     def release(self, capture: Capture) -> None:
-        """Move a finished attempt's stdout and stderr from their capture files into long-term storage.
+        """Archive a finished attempt's output streams that do not fit in its report, and delete the rest.
 
-        A stream that fits in the attempt's report is just deleted, so call this only after the report has been
-        journaled.
+        Call this only after the report has been journaled.
         """
         key = capture.key.task_id, capture.key.number
         for stream in STREAMS:

@@ -31,8 +31,7 @@ def parse_printed_result(stdout_tail: bytes) -> bytes:
 def with_printed_result(report: Report) -> Report:
     """Return `report` with the JSON object on the last line of stdout, if any, as the task's result.
 
-    This is for `--each` tasks that write no result file. A line that ends in "}" but is not a valid result adds a
-    warning instead.
+    A line that ends in "}" but is not a valid result adds a warning instead.
     """
     if result := parse_printed_result(report.stdout_tail):
         return replace(report, result=result)

@@ -61,11 +61,10 @@ class GpuChecker:
         return replace(user, groups=tuple(sorted(self._groups.union(user.groups))))
 
     def query(self, environment: dict[str, str], time_max_s: float) -> None:
-        """Start checking the GPUs in a helper process, whose report is sent to the worker when it exits.
+        """Start a GPU check in a helper process, or report to the worker that the previous one is still running.
 
-        If the previous check is still running, the worker is told that instead, with an error once it is overdue. A
-        helper waits for its nvidia-smi even after killing it, so at most one process can be stuck in the driver.
-        `time_max_s` limits each driver call.
+        `time_max_s` limits each driver call. A helper waits for its nvidia-smi even after killing it, so at most one
+        process can be stuck in the driver.
         """
         self._scan()
         check_s_max = CALLS_PER_CHECK * time_max_s
@@ -133,8 +132,7 @@ def check_gpus(
 ) -> msg.GpusChecked:
     """Check that tasks can use the GPUs, by opening the device files and querying the driver.
 
-    Runs in a helper process as the task user, whose name is `user`. `configured_gpus` are the GPUs in the settings, or
-    None for all detected ones.
+    Runs in a helper process as the task user, `user`. `configured_gpus` is `Configure.gpus`.
     """
     report = replace(_base_report(hardware), listing=msg.GpuListing())
     # Keep the files open while nvidia-smi runs, or the driver may reinitialize each GPU for every call.

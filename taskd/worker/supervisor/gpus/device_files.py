@@ -34,10 +34,7 @@ def is_gpu_group(group_id: int) -> bool:
 
 
 def required_group_ids(hardware: GpuHardware) -> set[int]:
-    """Return the IDs of the groups that a task's user must be in to open the GPU device files.
-
-    World-accessible files need no group.
-    """
+    """Return the IDs of the groups that a task's user needs to open the GPU device files."""
     group_ids = set()
     for path in hardware.files:
         with contextlib.suppress(OSError):
@@ -65,10 +62,7 @@ def prepare_nvidia_files(hardware: GpuHardware) -> None:
 
 
 def _are_prepared(hardware: GpuHardware) -> bool:
-    """Whether all the device files that CUDA needs exist, so that they need not be created for a task.
-
-    These are NVIDIA's control files, with their kernel modules loaded, and one file per GPU.
-    """
+    """Whether NVIDIA's control files exist with their kernel modules loaded, and each GPU has a device file."""
     with contextlib.ExitStack() as stack:
         errors = open_files(hardware.control_files, stack)
     if any(error.errno in _NOT_PREPARED_ERRNOS for error in errors):
@@ -91,10 +85,9 @@ def _run_nvidia_modprobe(*arguments: str) -> None:
 
 
 def open_files(paths: tuple[Path, ...], stack: contextlib.ExitStack) -> list[OSError]:
-    """Check that GPU device files can be opened as a task would open them, and return the errors.
+    """Open device files as a task would, until `stack` is closed, and return the errors.
 
-    They stay open until `stack` is closed, so that the driver need not reinitialize the GPUs for further checks. Can
-    hang in the driver.
+    Can hang in the driver.
     """
     errors = []
     for path in paths:

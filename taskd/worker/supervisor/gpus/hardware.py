@@ -49,10 +49,7 @@ def find_hardware(root: Path, *, are_gpus_configured: bool) -> GpuHardware:
 
 
 def nvidia_cards_on_bus(root: Path) -> tuple[str, ...]:
-    """Return GPU indexes ("0", "1", ...) for the NVIDIA cards on the PCI bus, without using the driver.
-
-    This detects the cards when nvidia-smi fails, for example because the driver is not loaded.
-    """
+    """Return the indexes that the NVIDIA cards on the PCI bus would have if their driver were loaded."""
     devices = _glob(root, "sys/bus/pci/devices/*")
     nvidia_devices = [device for device in devices if read_or_empty(device / "vendor") == _PCI_VENDOR_NVIDIA]
     cards = [device for device in nvidia_devices if read_or_empty(device / "class").startswith(_PCI_CLASS_DISPLAY)]

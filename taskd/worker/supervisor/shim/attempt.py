@@ -49,7 +49,7 @@ RECORD_AFTER_S = 0.05  # A shorter command needs a record of its known files onl
 def serve(
     supervisor: SupervisorConnection, oom: OomControls, directory: str, base_environment: ProcessEnvironment
 ) -> None:
-    """Run the shim's main loop: execute the supervisor's commands and directory reads, one at a time.
+    """Run the shim's main loop, which executes the supervisor's assignments sequentially.
 
     Returns when the connection closes, or when an attempt leaves files or processes behind, which makes the shim unsafe
     to reuse.

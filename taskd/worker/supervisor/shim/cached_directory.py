@@ -83,11 +83,7 @@ def mark_untrusted(path: str) -> None:
 
 
 def abandoned_markers(path: str) -> list[str]:
-    """Return the marker files left in a cache directory by shims that crashed while filling it.
-
-    A live shim keeps its marker locked (see `filling`). If any marker is abandoned, the directory's files may be
-    incomplete.
-    """
+    """Return the `filling` markers that no live shim holds. If there are any, the directory may be incomplete."""
     abandoned = []
     for marker_path in glob.glob(f"{glob.escape(path)}/{_FILLING_PREFIX}*"):
         with contextlib.suppress(OSError), open(marker_path, "rb") as file:

@@ -114,10 +114,7 @@ class CondaPrefix:
         return {name: value for name, value in after.items() - before.items() if name not in _SHELL_VARIABLES}
 
     def checksum(self, excluded_paths: Collection[str]) -> int:
-        """Return a checksum that reveals whether the cached conda environment was modified since it was built.
-
-        It covers the name, size, mode and mtime of every file except `excluded_paths`.
-        """
+        """Checksum the name, size, mode and mtime of every file except `excluded_paths`, to detect modifications."""
         total = os.stat(self._program).st_mtime_ns
         directories = [self.path]
         while directories:

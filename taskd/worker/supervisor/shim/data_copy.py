@@ -86,11 +86,7 @@ class DataCopyBuilder:
         return fingerprint if fingerprint.files_checksum == files_checksum else None
 
     def _unpack_part(self, tree: NewTree, archive: int) -> _Listing:
-        """Unpack one of the archives that make up a data set into `tree`, and return a listing of its contents.
-
-        With the listing, a later version of the data set that contains the same archive can hard-link these files
-        instead of unpacking them. `archive` is a file descriptor.
-        """
+        """Unpack one part into `tree`, and return the listing that later versions use to hard-link its files."""
         if not os.fstat(archive).st_size:  # A placeholder for a part that was cached: see TaskArchives.open.
             raise FilesCorrupt("data in the cache was changed or removed, and has to be downloaded again")
         files = []

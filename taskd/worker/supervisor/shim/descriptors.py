@@ -13,10 +13,10 @@ class AttemptDescriptors:
     """Groups an assignment's descriptors by purpose, and owns them until `close`."""
 
     def __init__(self, config: AttemptConfig, files: list[int]) -> None:
-        """Take ownership of the file descriptors that the supervisor sent for an attempt, and sort them by purpose.
+        """Take ownership of `files`.
 
-        `files` holds, in order: those that the process inherits, the input archives, the upstream results, the cgroup
-        and its freezer. The last three are optional.
+        It holds, in order: the descriptors that the process inherits, the input archives, the upstream results, the
+        cgroup and its freezer. The last three are optional.
         """
         self.cgroup = files[config.start.descriptors] if config.assignment.has_cgroup else None
         self.freezer = files[-1] if config.assignment.has_freezer else None

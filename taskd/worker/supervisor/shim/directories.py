@@ -67,8 +67,8 @@ def enter_submit_dir(submit_dir: SubmitDir) -> bool:
 def enter_cwd(path: str) -> str:
     """Change to the task's user-specified absolute working directory, and return the value for PWD.
 
-    Raises NotStarted with an error type that distinguishes a missing mount from a missing directory. In either case,
-    the task may still be able to run on another worker.
+    Raises NotStarted with an error type that distinguishes a missing mount from a missing directory. Another worker may
+    have either.
     """
     try:
         entered = enter_directory(path)

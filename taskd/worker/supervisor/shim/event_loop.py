@@ -68,11 +68,7 @@ class ShimEventLoop:
             raise Interrupted
 
     def handle_events(self, timeout_s: float) -> None:
-        """Run one iteration of the shim's event loop, first waiting up to `timeout_s` for an event.
-
-        This reaps children, handles supervisor messages and interactive sessions, copies the command's output, and runs
-        the periodic checks that are due.
-        """
+        """Run one iteration of the event loop: wait up to `timeout_s` for an event, and run everything that is due."""
         readable = self._supervisor.wait(
             timeout_s, self._output.streams, *self._sessions.descriptors(), self._memory.oom_events()
         )

@@ -146,8 +146,7 @@ class Installer:
     def session(self, lock: int) -> Iterator[None]:
         """Prepare for running uv in the block: hide settings above the attempt's directory, and drop a bad cache.
 
-        A temporary pyproject.toml in the sandbox root ends uv's upward search for settings. uv inherits the
-        environment's lock descriptor, `lock`, so if the shim is killed, no other attempt gets that environment until uv
+        uv inherits the environment's `lock`, so if the shim is killed, no other attempt gets that environment until uv
         has exited too.
         """
         self._inherited_fds = [lock]
@@ -288,10 +287,9 @@ class Installer:
         return self._run_without_cache(invocation, result) if result.status else result.cpu_s
 
     def _run_without_cache(self, invocation: _Invocation, failed_result: ToolResult, *options: str) -> float:
-        """Retry a failed uv run with an empty download cache, in case the cache is corrupt. Return its CPU seconds.
+        """Retry a failed uv run with an empty cache, in case the cache is corrupt. Return its CPU seconds.
 
-        If that helps, the next installation discards the old cache. Raises the original failure if it does not, or
-        without retrying if there was no cache or the machine is at fault.
+        If that helps, the next installation discards the old cache. Otherwise the original failure is raised.
         """
         failure = self._diagnose_failure(invocation, failed_result)
         if failure.error.type == MACHINE_ERROR or not self._had_cache:

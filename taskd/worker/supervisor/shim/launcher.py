@@ -105,10 +105,7 @@ class CommandLauncher:
         self._sessions.start_command = partial(self._start_exec_process, working_directory, environment)
 
     def close_sessions(self) -> None:
-        """End the interactive sessions (such as `taskd exec`) once the command has exited.
-
-        Kills the processes that clients started, and gives the clients LAST_OUTPUT_S to read the remaining output.
-        """
+        """Kill the processes started by clients, and give the clients LAST_OUTPUT_S to read the remaining output."""
         if self._sessions:
             self._sessions.on_task_finished()
             deadline = time.monotonic() + LAST_OUTPUT_S

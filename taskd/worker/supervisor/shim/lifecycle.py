@@ -45,11 +45,6 @@ class AttemptLifecycle:
     """
 
     def __init__(self, now: float, timeout_s: float, grace_s: float, term_delay_s: float = 0.0) -> None:
-        """Start the state machine that decides when a command gets SIGTERM and SIGKILL.
-
-        `timeout_s` counts from `now`, and 0 means no limit. `grace_s` is the delay from SIGTERM to SIGKILL after a
-        timeout. `term_delay_s` is how long SIGTERM may wait for the program to finish saving.
-        """
         self.stage = LifecycleStage.RUNNING
         self.error: ErrorInfo | None = None
         self.must_stop_now = False  # The grace period has expired, or the supervisor is gone.
@@ -106,8 +101,7 @@ class AttemptLifecycle:
     def on_exit(self) -> None:
         """Record that the command has exited, which cancels its timeout and any pending SIGTERM.
 
-        The attempt's other processes may still be running. They are killed shortly after the time limit would have
-        expired, at the latest.
+        The attempt's other processes may still be running.
         """
         if self._has_exited:
             return
@@ -140,10 +134,7 @@ class AttemptLifecycle:
         return 0
 
     def _enter_stage(self, stage: LifecycleStage, now: float) -> int:
-        """Escalate the command's shutdown to TERMINATED or KILLED, and return the signal to send.
-
-        A timed-out command may first spend time in STOPPING to finish saving, so its grace period starts only now.
-        """
+        """Enter a stage, and return the signal to send for it. After a timeout, this signal starts the grace period."""
         if self.stage is LifecycleStage.STOPPING and self._has_timed_out:
             self._start_timeout_grace(now)
         self.stage = stage

@@ -86,10 +86,9 @@ class MemoryMonitor:
             self._terminator.fail(out_of_memory(limit_bytes), Outcome.OOM)
 
     def check_reserved_call(self, limit_bytes: int) -> None:
-        """Enforce the memory limit of the running handler call, which has reserved `limit_bytes`.
+        """Enforce the memory limit of a running handler call that reserved `limit_bytes`.
 
-        This is called at least once a second during such a call. For the next RESERVED_CALL_S, the process's OOM score
-        is that of a task with reserved memory.
+        For the next RESERVED_CALL_S, the process has the OOM score of a task with a reservation.
         """
         self._reserved_call_until = time.monotonic() + RESERVED_CALL_S
         self.enforce_limit(limit_bytes)

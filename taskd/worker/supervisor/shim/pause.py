@@ -73,10 +73,9 @@ class SignalFreezer:
         self._previously_stopped: list[int] = []
 
     def advance(self) -> bool:
-        """Take one step toward pausing the task: send SIGSTOP to the next level of its process tree.
+        """Send SIGSTOP to the next level of the process tree. Return True once all processes are confirmed stopped.
 
-        Poll this until it returns True, which means that all processes are confirmed stopped. Raises TaskdError if the
-        task runs a program that SIGSTOP would break.
+        Raises TaskdError if the task runs a program that SIGSTOP would break.
         """
         for program in map(process_tree.read_program_name, process_tree.descendants()):
             if program in _BROKEN_BY_STOP:
@@ -110,7 +109,7 @@ class PauseController:
     """Pauses and resumes one attempt. One thread pauses it, and another may unpause it early."""
 
     def __init__(self, freezer: Freezer) -> None:
-        """Prepare to suspend a task's processes with `freezer`. `total_s` accumulates how long they were paused."""
+        """Start unpaused. `total_s` accumulates the time spent paused."""
         self.total_s = 0.0
         self.cpu_s = 0.0  # CPU time used by the pausing thread during pauses
         self._freezer = freezer
@@ -148,10 +147,9 @@ class PauseController:
             self.unpause("the task's open or recently changed files cannot be read within a one-minute pause")
 
     def unpause(self, reason: str) -> None:
-        """Resume the attempt's processes if they are paused.
+        """Resume the processes if they are paused.
 
-        Another thread passes a non-empty `reason` to cut a pause short. The `with paused()` block then fails, because
-        the files may have changed while it read them.
+        A non-empty `reason` makes the `paused` block fail, because the files may have changed while it read them.
         """
         with self._lock:
             if self._paused_at < math.inf:
@@ -174,10 +172,9 @@ class PauseController:
         self.unpause("the attempt is stopping")
 
     def _advance_freezer(self) -> bool:
-        """Take one step in freezing the attempt's processes, and return whether all of them are frozen.
+        """Continue pausing the processes, and return whether all are paused.
 
-        Poll this until it returns True. Raises TaskdError if another thread ended the pause early or the attempt is
-        stopping.
+        Raises TaskdError if the pause was ended early or the attempt is stopping.
         """
         with self._lock:
             if self._interruption_reason or self._is_forbidden:

@@ -72,7 +72,7 @@ def become_shim(
 def _reserve_descriptors(connection: socket.socket) -> socket.socket:
     """Occupy the descriptor numbers that task processes inherit, so the shim's own files get other numbers.
 
-    Opens /dev/null on 0 and on INHERITED_DESCRIPTORS. Returns the supervisor connection, moved above them.
+    Returns the connection, moved above them.
     """
     moved = fcntl.fcntl(connection, fcntl.F_DUPFD_CLOEXEC, INHERITED_DESCRIPTORS.stop)
     connection.close()
@@ -87,7 +87,7 @@ class SupervisorConnection:
     """A shim's connection to the supervisor, and the one place where a shim waits for events."""
 
     def __init__(self, connection: socket.socket) -> None:
-        """Wrap the shim's socket to the supervisor, and make signals such as SIGCHLD wake it from waiting on it."""
+        """Wrap the socket, and make signals such as SIGCHLD interrupt `wait`."""
         self.is_closed = False  # The supervisor is gone, or no longer needs this shim.
         self.received: deque[shim_msg.ToShim] = deque()
         self._stream = FrameStream(connection)

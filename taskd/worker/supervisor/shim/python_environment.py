@@ -53,11 +53,7 @@ class PythonEnvironment:
     def __init__(
         self, host: SetupHost, installer: Installer, project: ProjectSpec, pythons: Mapping[str, str], package_list: str
     ) -> None:
-        """Lock an environment directory that no other attempt is using, to hold the project's packages.
-
-        `pythons` maps minor versions to the worker's interpreters. `package_list` is the directory with the project's
-        package lists.
-        """
+        """Lock an environment directory that no other attempt is using."""
         self._host = host
         self._installer = installer
         self._project = project
@@ -130,11 +126,7 @@ class PythonEnvironment:
         return False
 
     def _lock_unused_directory(self) -> tuple[str, int]:
-        """Lock a directory for this attempt's Python environment, and return its path and the lock's descriptor.
-
-        An environment serves one attempt at a time, so this reuses the first numbered directory that is free, or
-        creates another.
-        """
+        """Lock the first environment directory that no other attempt holds, and return its path and lock."""
         for index in itertools.count():
             directory = f"{self._installer.environments}/{index}"
             os.makedirs(directory, 0o700, exist_ok=True)
@@ -144,10 +136,9 @@ class PythonEnvironment:
         raise AssertionError
 
     def _create(self, step: SetupStep) -> bytes:
-        """Build the project's conda or virtual environment from scratch, and install its listed packages.
+        """Build the environment from scratch with the listed packages, and return its fingerprint.
 
-        Returns a fingerprint of its files, which a later attempt checks before reusing it. Packages that turn out to be
-        corrupt in uv's cache are purged and installed again. `step` is the setup step to report as progress.
+        Packages that turn out to be corrupt in uv's cache are purged and reinstalled.
         """
         remove_contents(self._directory)
         try:

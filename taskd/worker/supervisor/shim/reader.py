@@ -163,10 +163,9 @@ def _pack_inline(pack: WriteArchive) -> bytes | None:
 
 
 def _pack(members: Sequence[Member], manifest: ResultManifest, file: Sink) -> None:
-    """Write these files and the manifest to `file` as an archive for `taskd fetch`. Raises OSError or TaskdError.
+    """Write these files and the manifest to `file` as an archive. Raises OSError or TaskdError.
 
-    The task may still be running, so each file is packed as it is when read, as `cp` would. Files that have vanished
-    are skipped.
+    The task may still be running, so each file is packed as it is when read, as `cp` would.
     """
     writer = ArchiveWriter(file)
     for member in members:
@@ -209,7 +208,7 @@ class _StreamSink:
             self._supervisor.send(shim_msg.ShimAlive())
 
     def wait_until(self, condition: Callable[[], bool]) -> None:
-        """Block until `condition` holds, flushing buffered data and receiving from the stream meanwhile.
+        """Serve the stream until `condition` holds.
 
         Raises TaskdError if the stream closes, or if the supervisor sends a message or disconnects.
         """

@@ -75,14 +75,13 @@ class ResumedDirectory:
         self.former_paths = FormerPaths(directory.sandbox_root, self.index.history.sandbox_roots[-FORMER_ROOTS_MAX:])
 
     def fill(self, staging: Staging) -> None:
-        """Prepare a `resume` task's directory: restore its earlier state if necessary, and merge in the input files.
+        """Restore the state from earlier attempts if necessary, merge the input files into it, and save the history.
 
         The plan's kind says where that state is: in a snapshot to restore ("copy"), already in the directory, or
         nowhere ("beginning").
 
         The input files are first unpacked elsewhere, because the task may have modified its versions of them.
-        Afterward, `staging` knows which input files are unmodified, and the directory's history of sent files and
-        former paths is saved.
+        Afterward, `staging` knows which input files are unmodified.
         """
         sandbox_root = self._directory.sandbox_root
         history = self.index.history
@@ -174,10 +173,9 @@ class ResumedDirectory:
             make_durable([f"{sandbox_root}/{CLEAN}"])
 
     def installed_states(self, known: Mapping[str, State]) -> dict[bytes, State]:
-        """Tell the snapshotter which files taskd created, as opposed to the task or its inputs.
+        """Return the state of each data symlink and installer-created file, by name relative to the sandbox root.
 
-        Returns the state of each data symlink and installer-created file, by name relative to the sandbox root. `known`
-        is `KnownFiles.sent`, which includes installed files as well as input files.
+        `known` is `KnownFiles.sent`, which includes installed files as well as input files.
         """
         states = {}
         for name in (*known, *self._transfer.data):
@@ -221,8 +219,7 @@ class ResumedDirectory:
     def is_replaced(self) -> bool:
         """Whether a later attempt on another worker of this machine replaced the scratch directory with a symlink.
 
-        A resumed task gets a symlink at each former path of its directory (see FormerPaths). Our path then leads to
-        that attempt's files, and must not be used.
+        The path then leads to that attempt's files, and must not be used. See FormerPaths.
         """
         return os.path.islink(self._directory.work)
 

@@ -107,10 +107,9 @@ class DirectoryRetention:
         )
 
     def _adopt_earlier_directory(self) -> None:
-        """Set up a `taskd exec` session that runs in an earlier attempt's directory.
+        """For an exec session, load the earlier attempt's known files.
 
-        That attempt's record of known files is inherited. If the task can resume, a checksum is taken to detect whether
-        the session modifies the directory.
+        If the task can resume, also take a checksum to detect whether the session modifies the directory.
         """
         earlier = KnownFiles.load(self._config.directory.sandbox_root)
         self.known_files = replace(earlier, sent=earlier.sent | self.known_files.sent)

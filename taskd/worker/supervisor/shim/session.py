@@ -37,10 +37,6 @@ class AttemptSession:
     """
 
     def __init__(self, input_file: int, outputs: dict[int, FrameKind], connection: socket.socket | None = None) -> None:
-        """Relay a client's data to `input_file`, and send back what each descriptor in `outputs` produces.
-
-        `connection` is the socket of `input_file`, if the session forwards the task's port.
-        """
         self.pid = 0
         self.status: int | None = None
         self.is_closed = False
@@ -59,7 +55,7 @@ class AttemptSession:
             os.set_blocking(file, False)
 
     def attach(self, stream: StreamEnd) -> None:
-        """Connect a client's stream to this session, replacing any previous one, as when a terminal reattaches."""
+        """Switch to a new client stream, closing any previous one, as when a terminal reattaches."""
         if self._stream is not None:
             self._stream.close()
         self._stream = stream
@@ -137,7 +133,7 @@ class AttemptSession:
                 self.resize(size["rows"], size["columns"])
 
     def interrupt(self, message: str) -> None:
-        """End a `taskd exec` session because its task has finished: kill its processes and send the client `message`.
+        """Kill the session's process and its descendants, and send `message` to the client.
 
         A session without a connected client is closed immediately.
         """

@@ -87,10 +87,9 @@ class Sessions:
         return bool(self._sessions)
 
     def connect(self, message: EnterProcess) -> None:
-        """Connect to the relayed stream of a client that wants a terminal, process or port in this attempt.
+        """Connect to a client's stream, which then has OPEN_TIMEOUT_S to send its request.
 
-        The client then has OPEN_TIMEOUT_S to send its request. Does nothing on error or if too many streams are
-        waiting; the client then retries.
+        Does nothing on error or if too many streams are waiting; the client then retries.
         """
         if len(self._handshake_deadlines) < SESSIONS_MAX // 4:
             with contextlib.suppress(OSError):
@@ -144,10 +143,7 @@ class Sessions:
                 session.status = status
 
     def on_task_finished(self) -> None:
-        """Kill the processes that interactive clients started inside the attempt, now that its command has exited.
-
-        The sessions stay open until their remaining output is sent.
-        """
+        """Kill the processes started by clients. The sessions stay open until their remaining output is sent."""
         self.start_command = None
         for session in self._sessions:
             if session is not self._terminals.get(TASK_TERMINAL):
@@ -192,10 +188,9 @@ class Sessions:
                 session.attach(stream)
 
     def _open(self, request: OpenRequest) -> AttemptSession | None:
-        """Find or create the terminal, process or port-forwarding session that a client requests in this attempt.
+        """Find or create the terminal, process or port-forwarding session that a client requests.
 
-        Returns None for a "describe" request, which only probes the task and needs no session. Raises NotStarted,
-        OSError, ValueError.
+        Returns None for "describe", which needs no session. Raises NotStarted, OSError, ValueError.
         """
         if request.kind == "describe":
             return None
@@ -214,10 +209,10 @@ class Sessions:
         return session
 
     def _open_terminal(self, request: OpenRequest) -> AttemptSession:
-        """Create a pseudo-terminal for an attaching client, and start the requested program on it.
+        """Create a pseudo-terminal, and start the requested program on it.
 
-        If the client requests the task's main terminal, nothing is started: it is saved in `task_terminal` for the
-        task's command. Raises ValueError if the task is not waiting for one.
+        The task's main terminal is instead held until its command starts. Raises ValueError if the task is not waiting
+        for one.
         """
         if request.name == TASK_TERMINAL and not self._awaits_terminal:
             raise ValueError("the task has no terminal")

@@ -20,11 +20,7 @@ class ShimGroup:
     """
 
     def __init__(self, cgroups: CgroupTree) -> None:
-        """Open the cgroup files that let the shim leave and rejoin its task's cgroup, while it has the privileges.
-
-        With the shim outside, `memory.oom.group` can make the OOM killer kill the whole task but spare the shim. That
-        setting starts off.
-        """
+        """Open the cgroup files while the shim still has the privileges, and turn `memory.oom.group` off."""
         shim_cgroup = cgroups.group_for_shim(os.getpid())
         self._inside_fd = shim_cgroup.open_for_joining()
         self._outside_fd = cgroups.shared_shim_group().open_for_joining()
@@ -38,11 +34,7 @@ class ShimGroup:
         return self._inside_fd if self._is_outside else None
 
     def leave(self) -> None:
-        """Move the shim out of the task's cgroup, and make the OOM killer kill that cgroup as a whole.
-
-        This is called once a task is large enough to be a likely OOM victim. The shim must be outside to survive the
-        kill.
-        """
+        """Move the shim out of the task's cgroup, and make the OOM killer kill that cgroup as a whole."""
         if self._is_outside:
             return
         # Before Linux 5.16, an unprivileged shim may be unable to move. It then kills the rest itself.
@@ -52,11 +44,7 @@ class ShimGroup:
             os.write(self._oom_group_fd, b"1")
 
     def reenter(self) -> None:
-        """Move the shim back into the task cgroup, so that the next attempt's processes inherit it. Raises OSError.
-
-        This undoes `leave`, which moved it out so that the OOM killer could kill the whole cgroup without killing the
-        shim.
-        """
+        """Undo `leave`, so that the next attempt's processes inherit the cgroup. Raises OSError."""
         if self._is_outside:
             os.write(self._oom_group_fd, b"0")
             os.write(self._inside_fd, b"0")

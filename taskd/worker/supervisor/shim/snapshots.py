@@ -100,11 +100,7 @@ class AttemptSnapshots:
         return self._snapshotter.pauses.suppressed() if self._snapshotter is not None else contextlib.nullcontext()
 
     def monitor(self) -> None:
-        """Run the periodic checks of a `resume` attempt, and report any new snapshot or problem to the supervisor.
-
-        The checks end an overlong pause of the program, abort a snapshot that is filling the disk, and fail the attempt
-        if its current or former path leads to another directory. No-op without snapshots.
-        """
+        """Enforce the snapshotter's limits, check for path conflicts, and report any new snapshot or problem."""
         if self._snapshotter is None or self._snapshot_status is None:
             return
         self._snapshotter.check()

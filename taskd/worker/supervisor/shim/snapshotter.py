@@ -161,18 +161,15 @@ class Snapshotter:
             self._chunks.drop_spool()
 
     def result_id(self, *, is_success: bool) -> SnapshotId:
-        """Return the ID that tells the file store whether this attempt's results may displace the task's snapshots.
+        """Return the ID under which the attempt's results are uploaded.
 
-        If the ID includes the task's retry chain, the result upload may reclaim the space of those snapshots. Only a
-        successful attempt may do that, because it no longer needs them.
+        If the ID includes the task's retry chain, the results may reclaim the space of the task's snapshots in the
+        store. Only a successful attempt may do that, because it no longer needs them.
         """
         return self._id if is_success else self._id._replace(chain="")
 
     def _stop_snapshots(self) -> None:
-        """Tell the background thread to take no more snapshots, and abort any that is in progress.
-
-        The program is not paused for a snapshot again, and a running upload is interrupted.
-        """
+        """Tell the background thread to take no more snapshots, and abort its current pause and upload."""
         self._is_stopping.set()
         self._can_start.set()
         self.pauses.forbid()
@@ -296,11 +293,7 @@ class Snapshotter:
     # -- Activity sampling ---------------------------------------------------------------------------------------------
 
     def _sample_until(self, deadline: float) -> bool:
-        """Wait until `deadline`, sampling the directory's write activity. Return False if the attempt stops first.
-
-        The samples establish the program's usual activity, so that a snapshot can be taken when it is not in the middle
-        of a save.
-        """
+        """Sample write activity until `deadline` to learn the program's baseline. Return False if the attempt stops."""
         while not self._is_stopping.wait(min(self._sample_interval_s, max(0.0, deadline - time.monotonic()))):
             if time.monotonic() >= deadline:
                 return True
@@ -322,9 +315,9 @@ class Snapshotter:
         return max(SAMPLE_INTERVAL_S, self._last_sample_cpu_s / SAMPLE_SHARE)
 
     def _sample_activity(self) -> int:
-        """Record and return a score of how many of the task's files are open for writing or were just modified.
+        """Measure the directory's write activity, add it to the history, and return it.
 
-        Snapshots and SIGTERM wait for a low score, to avoid catching the program in the middle of a save. An error
+        Snapshots and SIGTERM wait for low activity, to avoid catching the program in the middle of a save. An error
         counts as no activity, because the next snapshot will report it.
         """
         cpu_before_s = time.thread_time()
@@ -341,10 +334,9 @@ class Snapshotter:
 
 
 def with_full_store_timeout(wait: Wait) -> Wait:
-    """Wrap `wait`, an upload's between-retries callback, to give up if the file store stays full too long.
+    """Wrap an upload's retry callback `wait` so that it gives up on a full store after STORE_SPACE_WAIT_S.
 
-    The wrapper then raises the DiskFull error, after STORE_SPACE_WAIT_S. Giving up loses nothing: the worker retains
-    the files, and the task can resume there.
+    Giving up loses nothing: the worker retains the files, and the task can resume there.
     """
     full_since = math.inf
 

@@ -38,10 +38,9 @@ WITHOUT_USER_PACKAGES = {
 
 
 def cache_keys(transfer: FileTransfer, input_fds: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
-    """Return the keys of the worker cache directories that a task needs for its data, environment and downloads.
+    """Return the cache directories that a task needs, each with the sizes of the archives to unpack there.
 
-    Each maps to the sizes of the archives to unpack there, by name. This is the value of `StartProcess.cached`.
-    `input_fds` are the task's open archives. Raises OSError.
+    This is the value of `StartProcess.cached`. `input_fds` are the task's open files. Raises OSError.
     """
     files = StoredFiles.from_descriptors(transfer, input_fds)
     data = list(files.data.values())
@@ -180,10 +179,9 @@ class TaskSetup:
         return locked_copy.path
 
     def _check_or_unpack(self, cached_path: str, label: str, parts: dict[str, int]) -> checked_copy.LockedCopy:
-        """Verify a data set in the worker's cache, unpack it if it is missing or changed, and return it locked.
+        """Verify the cached copy of these archives, unpack them if it is missing or changed, and return it locked.
 
-        `parts` are its archives, and `label` names it in progress messages. Only one task does this at a time. Waiting
-        for its turn does not count as progress.
+        Only one task does this at a time. Waiting for the lock does not count as progress.
         """
         step = SetupStep("unpacking", f"unpacks {label}")
         other_versions = {part: other for part, other in self._assignment.unpacked_parts.items() if part in parts}

@@ -79,11 +79,7 @@ class StagedTermination:
         self._send_round(processes, now)
 
     def advance(self, now: float) -> None:
-        """Check whether the processes that got SIGTERM have exited, and shortly after that signal the next ones.
-
-        Signaling in rounds lets a command's main program save its work while its helpers still run. Call this at
-        `due_at`.
-        """
+        """Poll the awaited processes, and send the next round shortly after they all exit. Call this at `due_at`."""
         if self._awaited:
             self._awaited = set(filter(process_tree.is_running, self._awaited))
             self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
@@ -130,10 +126,9 @@ def _live_processes() -> dict[int, LiveProcess]:
 
 
 def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _TermRound:
-    """Choose which processes get SIGTERM in the next round of a staged shutdown, and which to wait for.
+    """Choose which processes get SIGTERM in the next round, and which to wait for.
 
-    The main programs (the topmost non-shell processes that catch SIGTERM) and their ancestors go first, so that they
-    can save their work while their helpers still run. If none is left, nearly everything is signaled.
+    The main programs and their ancestors go first. If none is left, nearly everything is signaled.
     """
     runtime = _container_runtime(processes)
     waiting = unsignaled - runtime
@@ -162,11 +157,7 @@ def _plan_round(processes: Mapping[int, LiveProcess], unsignaled: set[int]) -> _
 
 
 def _send_term(plan: _TermRound, processes: Mapping[int, LiveProcess]) -> None:
-    """Send one round of the staged SIGTERM, which lets a command's main program exit before its helpers.
-
-    Shells in `plan.held` (processes to be signaled in a later round) are paused with SIGSTOP, the targets get SIGTERM,
-    and all other stopped processes are resumed.
-    """
+    """Stop the held shells, send SIGTERM to the targets, and resume all other stopped processes."""
     # A shell would move on to its next command. Any other parent may need to read or respond to the program.
     stopped = {pid for pid in plan.held if processes[pid].is_shell}
     _signal_each(stopped, signal.SIGSTOP)
@@ -201,10 +192,7 @@ def _container_runtime(processes: Mapping[int, LiveProcess]) -> set[int]:
 
 
 def _container_inits(pids: set[int], runtime: set[int], processes: Mapping[int, LiveProcess]) -> dict[int, int]:
-    """Map each of `pids` that runs in a container to that container's init process.
-
-    `runtime` holds the PIDs of the container runtime's own processes. An init process is a child of one of them.
-    """
+    """Map each of `pids` that runs in a container to its init process, a child of a `runtime` process."""
     init_by_pid = {}
     for pid in pids:
         for ancestor in _ancestors(pid, processes):
