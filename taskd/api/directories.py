@@ -37,7 +37,7 @@ Kind = TypeVar("Kind")
 KnownState = DirectoryState | Literal["unreachable"]
 
 
-class AttemptDirectory(NamedTuple):
+class RemoteDirectory(NamedTuple):
     """A command's attempt and its directory, which the worker may or may not still have."""
 
     spec: TaskSpec
@@ -113,7 +113,7 @@ async def find_callers_command(request: ApiRequest, service: Service) -> TaskRow
     return row
 
 
-def attempt_directories(row: TaskRow) -> list[AttemptDirectory]:
+def attempt_directories(row: TaskRow) -> list[RemoteDirectory]:
     """Return each attempt that may have launched, with its directory, oldest first. Empty unless it is a command.
 
     A directory is identified by its attempt's fencing token. A `taskd exec` task borrows an earlier task's directory.
@@ -123,7 +123,7 @@ def attempt_directories(row: TaskRow) -> list[AttemptDirectory]:
     spec = decode_spec(row.spec)
     borrowed_fence = spec.exec_of.fence if spec.exec_of is not None else ""
     return [
-        AttemptDirectory(
+        RemoteDirectory(
             spec, attempt, DirectoryId(spec.owner, spec.origin, borrowed_fence or attempt.key(row.id).fence)
         )
         for attempt in decode_record(row.record).attempts
@@ -131,7 +131,7 @@ def attempt_directories(row: TaskRow) -> list[AttemptDirectory]:
     ]
 
 
-def directory_gone_error(location: AttemptDirectory, service: Service) -> DirectoryGone:
+def directory_gone_error(location: RemoteDirectory, service: Service) -> DirectoryGone:
     """Build an error with the most likely reason why the worker does not have this directory."""
     worker = service.cluster.node_name(location.attempt.worker)
     leftover = location.leftover_files

@@ -190,7 +190,7 @@ class AsyncHandle(TaskReference["AsyncClient"]):
     async def fetch(
         self, directory: str | os.PathLike[str] = ".", patterns: Sequence[str] = (), *, force: bool = False
     ) -> list[str]:
-        """Wait for the task, and download its files into `directory`. See `Handle.fetch` for details."""
+        """See `Handle.fetch`."""
         files = self._client.files
 
         def on_progress(_: str, progress: Json) -> None:
@@ -466,7 +466,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
         return AsyncHandle(self, (await AsyncHandle(self, reference).info()).id)
 
     async def tasks(self, **filters: Unpack[Filters]) -> AsyncIterator[TaskView]:
-        """Yield the tasks that match the filters, fetching pages as needed. See `Client.tasks` for details."""
+        """See `Client.tasks`."""
         cursor: str | None = ""
         while cursor is not None:
             page = responses.decode_page(await self.transport.request(endpoints.tasks(**filters, cursor=cursor)))

@@ -151,7 +151,7 @@ REMEDIES = {
     "constraints": {
         "constraint without key": Remedy(
             "shell='a', constraints=['=1']",
-            "write (.*), (.*), (.*), (.*), (.*), (.*), (.*), or (.*)",
+            "use (.*), (.*), (.*), (.*), (.*), (.*), (.*), or (.*)",
             "shell='a', constraints=['ADVICE']",
             [
                 ("key=value",),

@@ -127,7 +127,7 @@ BOMB = b64encode(zlib.compress(b"[" + b"0," * (8 << 20) + b"0]")).decode()
         ({"argv": ["{}"] * 100, "array": {"items": ["a" * 1000]}}, "array.items", "text of at most 6"),
         ({"array": {"packed": ["AAAA"]}}, "array.packed[0]", "cannot be read"),
         ({"array": {"packed": [pack_block(*"a" * 1000), NOT_UTF8]}}, "array.packed", "item 1001 cannot be read"),
-        ({"array": {"packed": [BOMB]}}, "array.packed[0]", "more than 1048576 bytes"),
+        ({"array": {"packed": [BOMB]}}, "array.packed[0]", "exceeds 1048576 bytes"),
         ({"array": {"packed": [pack_block("a"), pack_block("b")]}}, "array.packed", "only the last may have fewer"),
         ({"array": {"packed": [pack_block()]}}, "array.packed", "only the last may have fewer"),
         ({"array": {"packed": [pack_block(*"a" * 1000)] * 1001}}, "array.packed", "several sweeps"),

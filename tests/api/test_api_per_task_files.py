@@ -81,7 +81,10 @@ async def test_user_cannot_use_files_of_another_users_task(service: FakeService)
     [
         ({**ARRAY, "send_each": ["x.avi" + "{#}" * 200]}, "at most 128 placeholders"),
         ({"argv": ["{}" * 200], "array": {"items": [""]}}, "at most 128 placeholders"),
-        ({**ARRAY, "per_task_archives": {JOINED: dict.fromkeys(map(str, range(100_001)), 0)}}, "can have 100000 paths"),
+        (
+            {**ARRAY, "per_task_archives": {JOINED: dict.fromkeys(map(str, range(100_001)), 0)}},
+            "at most 100000 per-task paths",
+        ),
         ({"shell": "echo $x", "env": {"x": "5"}, "array": {"names": ["x"], "items": [["1"]]}}, "cannot set it"),
     ],
     ids=["send_each", "argv", "paths", "variable"],

@@ -184,8 +184,8 @@ def test_list_logs_show_explain_and_wait_accept_arrays_and_array_tasks(
     taskd("submit", "--each-line", str(lines), "--", "print", "{}")
     assert taskd("logs", "last").out == "1\tunfinished\n2\twhole\n"
     array = taskd("submit", "--array", "1-3", "--name", "sweep", "--", "print", "{}", "oh").out.strip()
-    assert [line for line in taskd("show", "last.1-2").out.splitlines() if line.startswith("number")] == [
-        f"number     {number} of {array}" for number in (1, 2)
+    assert [line for line in taskd("show", "last.1-2").out.splitlines() if line.startswith("index")] == [
+        f"index      {number} of {array}" for number in (1, 2)
     ]
     assert "task last.2: it has finished: succeeded" in taskd("explain", "last.2").out
     assert taskd("wait", "last.3").code == 0

@@ -206,7 +206,7 @@ def test_cluster_status_summarizes_cluster(taskd: Taskd, daemon: FakeDaemon) -> 
         "slots       4, 1 busy",
         "unfinished  2 queued, 1 running",
         "durability  local: accepted tasks are on one disk; a second scheduler would keep a replica",
-        "asked       head (id 1, scheduler)",
+        "queried     head (id 1, scheduler)",
         f"version     {VERSION}",
         "",
         "ID  SCHEDULER  STATE    BEHIND",
@@ -271,9 +271,9 @@ def test_cluster_status_without_a_leader(taskd: Taskd, daemon: FakeDaemon) -> No
         "cluster default is down",
         "! none is connected",
         "  repair it",
-        "leader   nobody",
+        "leader   none",
         "nodes    0 schedulers",
-        "asked    arm (id 2, worker), which has no further details without a leader",
+        "queried  arm (id 2, worker), which has no further details without a leader",
         f"version  {VERSION}",
     ]
     result = taskd("cluster", "status", "--json")

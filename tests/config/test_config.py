@@ -206,7 +206,7 @@ def test_config_error_identifies_first_invalid_setting(write):
         ('[worker]\nresources = ["a=1"]', "must be a table of at most 64"),
         ("[worker]\nsoftware = { torch = 1 }", "'torch' is invalid"),
         ("[worker]\ngpus = true", "must be a number from 0 to 1000000, or a list of at most 1000, each the name of"),
-        ("[worker]\nresources = { memory = 1 }", "memory is a separate setting"),
+        ("[worker]\nresources = { memory = 1 }", "memory is not allowed in this table"),
         ('[scheduler]\nuser_max = { memory = "64GiB" }', "not memory, which tasks use without reserving it"),
         ("[worker]\nresources = { tape = -1 }", "'tape' is invalid"),
         ('[worker]\nlabels = { "a b" = "x" }', "'a b' is invalid"),

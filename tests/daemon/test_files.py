@@ -95,7 +95,7 @@ async def test_worker_probes_leader_file_port(files: Files, monkeypatch: pytest.
 
 async def test_worker_starts_file_server_eagerly(tmp_path: Path) -> None:
     node = NodeInfo(1, "lab", ("worker",), b"s" * 16, 1, "1")
-    process = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", Config(), node, None).process
+    process = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", Config(), node, None).server
     shell = SimpleNamespace(leader=None, subscriptions=Subscriptions())
     mesh = SimpleNamespace(peers=list, keyring=SimpleNamespace(keys=Keys(KEY)))
     running = asyncio.create_task(process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))

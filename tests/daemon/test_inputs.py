@@ -164,7 +164,7 @@ async def test_attempt_fails_if_dependency_results_are_too_large(
 ) -> None:
     monkeypatch.setattr(inputs_module, "BYTES_MAX", 11)
     result = await harness.wait_finished(harness.start(TWO).key)
-    assert (result.outcome, "more than 11 bytes" in result.error.message) == (Outcome.SPAWN_FAILED, True)
+    assert (result.outcome, "limit of 11 bytes" in result.error.message) == (Outcome.SPAWN_FAILED, True)
 
 
 async def test_worker_rejects_attempt_that_needs_dependency_results_while_there_is_no_leader(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from taskd.api.bodies import json_response
-from taskd.api.directories import AttemptDirectory, attempt_directories, query_directory_states
+from taskd.api.directories import RemoteDirectory, attempt_directories, query_directory_states
 from taskd.api.selection import ROW_BATCH_SIZE, find_modifiable_row, scan_rows
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import latest_deletion, permanent_deletions
@@ -106,14 +106,14 @@ async def without_deleted_snapshots(
     return usable
 
 
-async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, AttemptDirectory]:
+async def _last_attempts(states: dict[bytes, ResumeState], service: Service) -> dict[bytes, RemoteDirectory]:
     """Map each `resume` task's ID to the last attempt that ran in its directory, if that is still on record.
 
     The attempt can belong to an earlier task, because a retry that never started just passes on what it inherited.
     """
     fences = [directory.fence for state in states.values() for directory in state.directories]
     task_ids = list(set(map(parse_fence_task_id, fences)))
-    started: dict[str, AttemptDirectory] = {}  # by fencing token
+    started: dict[str, RemoteDirectory] = {}  # by fencing token
     for start in range(0, len(task_ids), ROW_BATCH_SIZE):
         for row in await service.tasks.rows(task_ids[start : start + ROW_BATCH_SIZE]):
             started |= {

@@ -7,7 +7,7 @@ from msgspec.structs import asdict, replace
 
 from taskd.api import bodies
 from taskd.api.directories import (
-    AttemptDirectory,
+    RemoteDirectory,
     attempt_directories,
     directory_gone_error,
     find_callers_command,
@@ -83,7 +83,7 @@ async def _build_base_task(request: ApiRequest, service: Service) -> NewTask:
     return task
 
 
-async def _kept_directory_fence(location: AttemptDirectory, service: Service) -> str:
+async def _kept_directory_fence(location: RemoteDirectory, service: Service) -> str:
     """Return the fencing token that identifies a finished attempt's directory, for `taskd exec` to enter it.
 
     Returns "" if the worker no longer has the directory but it held no files, so a new one will do. Raises
@@ -112,7 +112,7 @@ def _needs_stored_inputs(original: TaskSpec, fence: str) -> bool:
     return bool(files.data_parts or files.project is not None or needs_input_files)
 
 
-def _exec_spec(location: AttemptDirectory, base: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
+def _exec_spec(location: RemoteDirectory, base: TaskSpec, target: ExecTarget, node: str) -> TaskSpec:
     """Build an exec task's spec: `base`'s command with the original's variables, resources, packages and data.
 
     The task is pinned to `node`, the worker that ran the original attempt.

@@ -37,7 +37,7 @@ REMEDIES = {
     ),
     "a user name with an at sign": Remedy(
         "load_notify_service('json://a@b:c@host')",
-        r"write (\S+) for @",
+        r"use (\S+) for @",
         "load_notify_service('json://aADVICEb:c@host').user",
         ["a@b"],
     ),
