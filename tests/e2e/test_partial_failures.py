@@ -88,7 +88,7 @@ def test_removed_sockets_are_recreated(made: Cluster, tmp_path: Path) -> None:
 def test_socket_that_cannot_be_recreated_is_reported(made: Cluster, tmp_path: Path) -> None:
     worker = made.daemons[1]
     (tmp_path / "data").replace(worker.socket)
-    assert_shown(made.head, "socket", "replaced by another file")
+    assert_shown(made.head, "socket", "is not a socket or a symlink")
     worker.socket.unlink()
     assert_healthy(made.head)
     assert worker.is_ready()
