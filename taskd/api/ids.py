@@ -44,7 +44,9 @@ def parse_client_id(text: str, now_utc: float, field: str) -> bytes:
     task_id = parse_id(text)
     if task_id is None or not _is_version_7(task_id):
         raise InvalidRequest(
-            f"{text!r} is not a UUID of version 7; omit `id`, or send an Idempotency-Key instead", field=field
+            f"{text!r} is not a time-ordered UUID (version 7): omit `id` to have one generated. "
+            "To make resubmitting safe, send an Idempotency-Key header",
+            field=field,
         )
     if _is_far_in_future(task_id, now_utc):
         problem = "the clock that generated this ID is more than an hour ahead of the leader's: set the client's clock"

@@ -167,10 +167,11 @@ async def _required_archives(specs: list[TaskSpec], service: Service) -> dict[st
 
 
 async def _archives_kept_by_retries(specs: list[TaskSpec], service: Service) -> set[str]:
-    """Return the archives that must be retained because some of these tasks are retries.
+    """Return the archives to protect from deletion because some of these tasks are retries.
 
-    A retry needs the saved state that it resumes from. Retrying a sweep older than `finished_age_max` also makes that
-    sweep unfinished again, so the files of its finished tasks must be retained.
+    These are the archives of the saved states that retries resume from, and the results and snapshots of retried sweeps
+    that finished more than `finished_age_max` ago. Such a sweep's files are already due for deletion, but the retry
+    makes it unfinished, so they are needed again. The files of a more recent sweep are not at risk yet.
     """
     names = {name for spec in specs for state in inherited_states(spec) for name in state.archives}
     retried = [spec.retry_of for spec in specs if spec.array is not None and spec.retry_of]

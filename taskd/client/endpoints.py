@@ -114,7 +114,11 @@ def batch_bodies(tasks: Iterable[bytes], is_linked: Callable[[], bool] = lambda:
         if is_linked():
             is_already_split = position > len(batch) + 1
             if is_already_split or size + len(task) + 2 > BODY_BYTES_MAX:
-                raise ValueError(f"task {position}: tasks that depend on each other must fit into one request")
+                raise ValueError(
+                    f"task {position}: tasks that depend on each other must fit into one request (at most "
+                    f"{BODY_BYTES_MAX >> 20} MiB, with the first dependency within the first {BATCH_TASKS_MAX:,} tasks "
+                    f"and {BATCH_BYTES_MAX >> 20} MiB): submit them in smaller groups"
+                )
         elif batch and is_full:
             yield len(batch), b"[%b]" % b",".join(batch)
             batch = []

@@ -83,7 +83,8 @@ class OtherSchedulers:
                 )
         except (Refused, OSError) as error:
             raise port.error(
-                f"{port.name} ({port.host}, port {port.port}): {_describe_connection_error(error)}"
+                f"cannot connect to the file server of {port.name} ({port.host}, port {port.port}): "
+                f"{_describe_connection_error(error)}"
             ) from error
         return transport
 

@@ -27,10 +27,9 @@ def check_linked_code(program: str) -> None:
             for path in (linked, Path(os.path.realpath(linked))):
                 if (unsafe_path := untrusted_ancestor(path) or _world_writable_path(path)) is not None:
                     raise ConfigError(
-                        f"{source} makes taskd import from {linked}, and {unsafe_path} can be changed by users other "
-                        "than "
-                        "root. They could run code as the service and as root",
-                        advice="install that package again, without -e",
+                        f"{source} adds {linked} to taskd's import path, but {unsafe_path} can be changed by users "
+                        "other than root, who could then run code as the service user and as root",
+                        advice="reinstall that package without -e (editable mode)",
                     )
 
 

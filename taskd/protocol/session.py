@@ -333,7 +333,7 @@ class PeerSession:
     def on_deadline(self, now: float) -> None:
         """Send a heartbeat, or give up on the peer. Raises ProtocolError if it was silent for too long."""
         if self.state is State.GREETING and now >= self._hello_due_at:
-            raise ProtocolError(f"no hello within {HELLO_TIMEOUT_S:g} s")
+            raise ProtocolError(f"the peer sent no handshake within {HELLO_TIMEOUT_S:g} s")
         if self.state is State.OPEN:
             if now >= self._received_at + self._timeout_s:
                 raise ProtocolError(f"silent for {now - self._received_at:.1f} s")

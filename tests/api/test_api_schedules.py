@@ -287,7 +287,7 @@ async def test_other_requests_are_served_while_schedules_are_listed(
 @pytest.mark.parametrize(
     ("caller", "origin", "may"), [(ROOT, "scheduler", True), (ROOT, "worker", False), (ALICE, "scheduler", False)]
 )
-def test_admin_quota_is_available_only_to_admins_connected_to_a_scheduler(
+def test_reserved_capacity_requires_admin_request_from_scheduler_node_not_worker_node(
     caller: Caller, origin: Role, may: bool
 ) -> None:
     assert ApiRequest("PUT", PATH, {}, caller, origin=origin).may_use_reserve == may

@@ -462,8 +462,8 @@ async def test_task_ids_derived_from_idempotency_key_are_uuid7_with_recent_times
         ({"argv": ["a"], "labels": {"a": "\n"}}, "labels.a", "one line"),
         ({"argv": ["a"], "labels": {"a": 1}}, "labels[...]", "must be text, not an integer"),
         ({"argv": ["a"], "labels": {"a" * 256: "b"}}, "labels", "must have at most 255 characters (of its keys)"),
-        ({"argv": ["a"], "id": "123"}, "id", "UUID of version 7"),
-        ({"argv": ["a"], "id": "6c6c2f5e-1f0a-4a3e-9d3c-0123456789ab"}, "id", "UUID of version 7"),
+        ({"argv": ["a"], "id": "123"}, "id", "UUID (version 7)"),
+        ({"argv": ["a"], "id": "6c6c2f5e-1f0a-4a3e-9d3c-0123456789ab"}, "id", "UUID (version 7)"),
         ({"argv": ["a"], "id": "0f000000-0000-7000-8000-000000000001"}, "id", "more than an hour ahead"),
     ],
 )

@@ -157,7 +157,7 @@ def test_retry_warns_that_local_edit_is_ignored_if_task_rewrote_that_file(fresh:
         assert third.output() == b"edited\n"
 
 
-def test_resumed_retry_does_not_receive_local_files_fetched_from_another_task(fresh: Cluster) -> None:
+def test_retry_of_resume_task_does_not_upload_other_tasks_results_fetched_into_sent_directory(fresh: Cluster) -> None:
     fresh.start()
     Path("code").touch()
     with Client(send=["."], fetch=["*.ckpt"]) as client:

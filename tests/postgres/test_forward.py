@@ -162,7 +162,7 @@ def test_forwarder_survives_database_and_daemon_restarts(database: Server, taskd
     assert "Traceback" not in forwarder.output
 
 
-def test_replicated_option_keeps_rows_until_tasks_are_replicated(
+def test_forward_with_replicated_flag_keeps_postgres_rows_while_tasks_are_on_one_scheduler_only(
     database: Server, taskd: Cluster, forward: Forward
 ) -> None:
     """With a single scheduler, the tasks run but their rows remain."""

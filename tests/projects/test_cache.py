@@ -132,7 +132,7 @@ def test_unused_directory_count_is_limited(harness: CacheHarness, monkeypatch: p
     assert harness.trim_and_list() == ["2", "1"]
 
 
-def test_tampered_size_file_in_per_task_data_directory_does_not_evict_cached_data(tmp_path: Path) -> None:
+def test_task_cannot_force_cache_eviction_by_forging_huge_disk_usage_record(tmp_path: Path) -> None:
     harness = CacheHarness(tmp_path)
     harness.add_unused("images", "data", 10, ago_s=60)
     harness.start("texts", "data", 10, owner="mallory")

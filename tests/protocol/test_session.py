@@ -98,7 +98,7 @@ def test_handshake_times_out() -> None:
     assert peer_session.next_deadline() == HELLO_TIMEOUT_S
     peer_session.on_deadline(HELLO_TIMEOUT_S - 0.1)
     peer_session.receive(b"\x00", HELLO_TIMEOUT_S - 0.05)  # Trickling bytes does not extend the deadline.
-    with pytest.raises(ProtocolError, match="no hello within"):
+    with pytest.raises(ProtocolError, match="no handshake within"):
         peer_session.on_deadline(HELLO_TIMEOUT_S)
 
 

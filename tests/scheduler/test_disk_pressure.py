@@ -40,7 +40,7 @@ def test_exec_bypasses_tasks_waiting_for_disk_space() -> None:
 
 
 @pytest.mark.parametrize("closed_by", ["pause", "fault", "hours"])
-def test_exec_waits_if_worker_is_unavailable_for_another_reason(closed_by: UnavailableCode) -> None:
+def test_exec_stays_queued_if_worker_is_paused_faulty_or_outside_its_hours(closed_by: UnavailableCode) -> None:
     simulation = cluster_with_unavailable_worker(closed_by)
     assert states(simulation, simulation.submit(exec_of=TARGET)) == [TaskState.QUEUED]
 

@@ -225,7 +225,7 @@ def test_small_long_running_task_does_not_block_exclusive_oom_retry_forever() ->
     assert task in lab.running(11)
 
 
-def test_small_running_task_does_not_block_oom_retry_on_machine_twice_as_large() -> None:
+def test_oom_killed_task_is_retried_on_larger_worker_even_if_small_task_runs_there() -> None:
     lab = MemoryLab(16)
     lab.grow(lab.submit()[0], 1)
     lab.add(12, "worker", offer=offer(4, memory=8 * GIB))

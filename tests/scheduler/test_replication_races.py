@@ -79,7 +79,7 @@ def test_merge_does_not_purge_task_started_during_row_read() -> None:
     assert simulation.hosts[1].rows == simulation.hosts[2].rows
 
 
-def test_interrupted_merge_purges_no_tasks_until_other_scheduler_reconnects() -> None:
+def test_leader_keeps_task_purged_by_peer_that_crashed_mid_merge_until_peer_is_back() -> None:
     simulation, task, rows_read = merge_with_pending_purge()
     simulation.crash(1)
     simulation.post(2, rows_read)
@@ -91,7 +91,9 @@ def test_interrupted_merge_purges_no_tasks_until_other_scheduler_reconnects() ->
 
 
 @pytest.mark.parametrize("is_cancelled", [False, True])
-def test_merge_after_partition_stops_cancelled_attempt_or_duplicate_with_less_run_time(is_cancelled: bool) -> None:
+def test_healed_partition_stops_attempt_if_task_was_cancelled_or_younger_attempt_if_it_runs_twice(
+    is_cancelled: bool,
+) -> None:
     simulation = cluster(CoreSimulation(), workers=2)
     (task,) = submit(simulation, 1)
     for one, other in ((1, 2), (2, 11), (1, 12)):

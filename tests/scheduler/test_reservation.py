@@ -177,7 +177,7 @@ def test_prefetched_tasks_are_revoked_from_worker_reserved_for_large_task() -> N
     assert not lab.leader.registry.get_or_add(11).unstarted_tasks
 
 
-def test_prefetched_large_task_is_not_starved() -> None:
+def test_large_task_waiting_on_worker_for_cpus_is_not_starved_by_later_small_tasks() -> None:
     lab = Lab(1)
     for resources in ({}, WHOLE_WORKER):
         lab.scheduler.task_cache.queue.class_of(TaskSpec("command", resources=resources)).record_duration(0.01)

@@ -64,7 +64,7 @@ async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
-    """The tasks that `retry_selected` would retry, if they have files that the caller can replace."""
+    """Preview a retry: list the tasks that `retry_selected` would retry and whose files the caller can replace."""
     selection = decode(_selection, request.body)
     rows, _ = await _find_retryable(selection, request, service)
     builder = RetryBuilder(request, service, [], RetryRequest())

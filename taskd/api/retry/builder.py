@@ -479,7 +479,8 @@ class RetryBuilder:
         if row is None:
             return old
         current = await self.sweeps.current_id(row)
-        # Follow this request's retries. For an array task they are arrays, which count only if they include its index.
+        # `retry` walks the chain of this request's retries. For an array task, the chain consists of whole arrays, and
+        # each may retry only some indexes, so `current` advances only at the arrays that include this task's index.
         retry = (await self.sweeps.of_row(row)).latest.id if is_array_task(old) else current
         while retry := self.retry_ids.get(retry, b""):
             if not is_array_task(old):

@@ -410,10 +410,12 @@ class FetchedFiles:
         self._spool.write(bytes(2 * BLOCK_BYTES))  # Without an end marker, the archive would run into the next one.
 
     def _write_spooled(self, archives: Collection[IncomingArchive], *, is_last: bool = False) -> None:
-        """Write those of `archives` that were deferred and no longer need to wait for later tasks' file names.
+        """Extract those of `archives` that were deferred (spooled) and no longer need to wait.
 
-        With `is_last`, no more tasks follow, so nothing waits. If conflicts are still possible then, array tasks' files
-        are diverted to their conflict directories.
+        An archive waits while a later task might return the same file names, if it is from a sweep's first task or
+        would replace a local file (`_should_defer`). With `is_last`, no more tasks follow, so nothing waits. If
+        unfinished or failed array tasks could still cause conflicts then, each array task's files are diverted to its
+        task-ID directory.
         """
         is_undecided = is_last and not (self.destination.force or self._are_conflicts_known())
         for archive in archives:

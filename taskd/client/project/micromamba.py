@@ -57,8 +57,8 @@ def _download() -> bytes:
         package = response.read()
     if hashlib.sha256(package).hexdigest() != sha256:
         raise InvalidRequest(
-            f"the download of {url} has the wrong checksum, so it is not used: "
-            "check whether a proxy or a login page changes downloads in this network, and try again"
+            f"the micromamba download from {url} has the wrong checksum and was discarded: "
+            "check whether a proxy or captive portal is intercepting downloads, then try again"
         )
     with tarfile.open(fileobj=io.BytesIO(package)) as archive:
         program = archive.extractfile("bin/micromamba")

@@ -224,10 +224,11 @@ class ClassQueue:
         return list(self._being_read)
 
     def on_page_read(self, page: list[bytes], tasks: list[Task]) -> list[Task]:
-        """Add the `tasks` read from disk to the head, and return those that were added.
+        """Add the `tasks` read from disk to the head (the in-memory front of the queue), and return those added.
 
-        A task that was loaded in the meantime is skipped. `page` is what `next_page` returned; its IDs without a task
-        are dropped.
+        `page` has the requested IDs, from `next_page`, and `tasks` those that were found; the other IDs are dropped. A
+        task that was loaded or removed during the read is skipped. Once no read is pending, spilled tasks (moved out of
+        the head, but still in memory) return to the head if they are next in order.
         """
         needed = []
         for task in tasks:

@@ -92,7 +92,9 @@ class ResumePlanner:
     async def _from_fallback(self, checkpoint: Checkpoint, fallback: SnapshotView, *, is_local: bool) -> OpenedPlan:
         """Plan to resume from an earlier snapshot instead of the task's latest state, which may be corrupt.
 
-        `is_local` means that the directory with the latest state is on this worker, and is therefore kept.
+        The plan's text tells the user how to fetch the directory with that latest state, identified by its attempt's
+        fence (task ID and attempt number). `is_local` only selects the wording: on this worker the directory is known
+        to be kept, while on another it may be gone.
         """
         plan, descriptors = await self._from_snapshot(checkpoint, fallback, ", its previous snapshot")
         remarks = (_displaced_text(directory.fence, is_local=is_local) for directory in checkpoint.directories[-1:])

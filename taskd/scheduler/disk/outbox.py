@@ -450,9 +450,9 @@ class _Batch:
         self.amended: set[bytes] = set()  # the tasks in `updated` whose state has not changed
         self.metadata: dict[MetadataKey, MetadataRow] = {}
         self.received_rows: list[TaskRow] = []
-        self.purged: list[bytes] = []
-        self.purged_again: list[bytes] = []
-        self.purges: list[Purge] = []
+        self.purged: list[bytes] = []  # IDs of the tasks that this commit deletes
+        self.purged_again: list[bytes] = []  # IDs of tasks deleted earlier, whose purge is resent to the standbys
+        self.purges: list[Purge] = []  # ID ranges in which to delete the tasks that another scheduler purged
         self.version_vector: dict[Term, int] = {}
         self.last_purge: CommitId | None = None
         self.has_unreplicated: bool | None = None

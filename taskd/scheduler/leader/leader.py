@@ -543,9 +543,10 @@ class Leader:
         return task.is_cancelled_by_user or (array is not None and array.is_cancelled_by_user)
 
     def _repeat_cancels(self, cancelled: list[Task], now: float) -> None:
-        """Force these tasks to stop, because a user cancelled them a second time. Arrays expand to their tasks.
+        """Escalate to a forced stop for tasks that a user cancelled a second time. Arrays expand to their tasks.
 
-        If a disconnected worker is in its extended grace period, its cancelled attempts are declared lost immediately.
+        Connected workers are told to cut the graceful stop short. If a disconnected worker is in its extended grace
+        period, its cancelled attempts are declared lost immediately.
         """
         by_worker: dict[int, dict[msg.AttemptKey, Task]] = {}
         for task in cancelled:
@@ -560,6 +561,7 @@ class Leader:
             if self._connected_worker(node_id) is not None:
                 self.outbox.send(node_id, msg.Cancel(self.term, tuple(tasks), is_repeated=True))
             elif self._long_task_deadlines.get(node_id) is not None and self._grace_deadlines.get(node_id) is None:
+                # The normal grace period has expired, and only the extended one for long tasks is still running.
                 self._declare_lost(
                     self.registry.get_or_add(node_id), tasks.values(), "its worker is gone", "worker_lost", now
                 )

@@ -112,13 +112,17 @@ class RejectionTracker:
         return result
 
     def _on_rejection(self, task: Task, error: ErrorInfo, now: float, now_utc: float) -> None:
-        """Pause the task's group on the worker that rejected it, and extend that worker's rejection streak."""
+        """Handle a worker's report that it cannot start a task: stop sending it similar tasks (the task's group).
+
+        The backoff lasts until a probe, an occasional trial task from the group, starts there. The worker's streak of
+        consecutive rejections is also extended, for the cluster status to report.
+        """
         self._backoff.on_start_failure(task, now)
         if any(attempt.outcome is Outcome.RETURNED for attempt in task.record.attempts):
-            # The task was rejected before, so it may be the cause. Back it off separately; as the oldest task it would
-            # otherwise use up all of its group's probes.
+            # An earlier attempt was requeued too (RETURNED), so the task itself may be the cause. Back it off
+            # separately; as the oldest task it would otherwise be picked for every probe of its group.
             self._backoff.isolate(task, now)
-            self._backoff.on_start_failure(task, now)
+            self._backoff.on_start_failure(task, now)  # Now applies to the task alone, not to its group.
         streak = self._extend_streak(task, task.record.attempts[-1].worker, error, now, now_utc)
         streak.is_worker_fault |= error.type in (NOT_MOUNTED, INPUTS_MISSING)
 

@@ -116,9 +116,10 @@ class WorkerExpiry:
         self._remove_nodes(expired, now)
 
     def on_row_merged(self, node_id: int) -> None:
-        """Update the worker registry after a merge with another scheduler changed or removed this node's row.
+        """Update the worker registry after this node's row was changed or removed by another scheduler's history.
 
-        If the other leader removed a worker that is connected or has tasks here, its row is rewritten.
+        During a partition, both sides can have a leader, and their histories are merged afterward. If the other side
+        removed a worker that is still connected or has tasks here, the removal is undone by writing its row again.
         """
         row = self._nodes.get(node_id)
         worker = self._registry.get(node_id)

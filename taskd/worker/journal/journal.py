@@ -210,7 +210,9 @@ class Journal:
         except OSError as error:
             raise StoreError(f"{self._path} cannot be synced to disk: {error.strerror}") from error
         if self._has_failed_fsync:
-            raise StoreError(f"{self._path} cannot be synced to disk: it could not be rewritten")
+            raise StoreError(
+                f"{self._path} cannot be synced to disk: an fsync failed, and so did rewriting the file to recover"
+            )
 
     def close(self) -> None:
         """Close the file. Waits for an fsync in progress."""

@@ -195,10 +195,12 @@ class HandlerProcess:
                 self._flush(ended_utc)
 
     def _exit_for_replacement(self, last_result: bytes = b"") -> NoReturn:
-        """Request a replacement from the pool and exit. `last_result` goes into shared memory instead of being sent.
+        """Ask the pool to replace this process, and exit, because it is unfit to run further handler calls.
 
-        The pool reads that result only after this process and its descendants have died, so the call does not finish
-        until they are gone.
+        Either it has outgrown the next call's memory limit, or the last call was interrupted, raised SystemExit, left
+        something running or closed a stream. `last_result` is that last call's result. It goes into shared memory,
+        which the pool reads only after this process and its descendants have died, so the call is not reported as
+        finished while any of them still runs.
         """
         with self._results_lock:
             if self._page.has_results:

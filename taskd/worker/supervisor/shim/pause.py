@@ -79,7 +79,7 @@ class SignalFreezer:
         """
         for program in map(process_tree.read_program_name, process_tree.descendants()):
             if program in _BROKEN_BY_STOP:
-                raise TaskdError(f"`{program}` cannot be paused on this worker, so run the program without it")
+                raise TaskdError(f"`{program}` cannot be paused on this worker: run your command without `{program}`")
         stopped = [os.getpid()]
         has_running = False
         for parent in stopped:  # The loop also visits the items that it appends.

@@ -92,10 +92,10 @@ class DirectoryRetention:
         )
 
     def _retain_directory(self, directory_survey: DirectorySurvey) -> LeftoverFiles:
-        """Prepare the scratch directory for retention, and return a summary of its leftover files.
+        """Prepare the scratch directory for retention, and return a summary of its leftover (not returned) files.
 
-        They are significant if the user may miss them: a fetch pattern matched nothing, or more bytes remain here than
-        were returned.
+        They are marked significant if the user probably meant to fetch them: a fetch pattern matched nothing, or they
+        are larger than the returned results, which suggests that the task's main output was left behind.
         """
         remove_contents(self._config.directory.path)  # Free the space taken by TMPDIR.
         self.record_known_files()

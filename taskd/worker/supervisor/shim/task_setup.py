@@ -38,9 +38,13 @@ WITHOUT_USER_PACKAGES = {
 
 
 def cache_keys(transfer: FileTransfer, input_fds: Sequence[int]) -> dict[CacheKey, dict[str, int]]:
-    """Return the cache directories that a task needs, each with the sizes of the archives to unpack there.
+    """Map the key of each worker cache directory that a task needs to the archives to unpack there (name -> size).
 
-    This is the value of `StartProcess.cached`. `input_fds` are the task's open files. Raises OSError.
+    Each `--data` path gets one directory, and may be split into several archives (`parts`). The archive that defines
+    the project's environment is cached likewise. The built environment and the package downloads map to {}, because
+    nothing is unpacked there.
+
+    The result is the value of `StartProcess.cached`. `input_fds` are the task's open archives. Raises OSError.
     """
     files = StoredFiles.from_descriptors(transfer, input_fds)
     data = list(files.data.values())
@@ -139,7 +143,7 @@ class TaskSetup:
             name = os.path.basename(link)
             path = f"{self._ensure_unpacked(link, parts)}/{name}"
             if not os.path.lexists(path):
-                raise InvalidRequest(f"the archive of the data {link!r} does not contain {name!r}")
+                raise InvalidRequest(f"the archive uploaded for the --data path {link!r} does not contain {name!r}")
             version = resumed.data_version(link, list(parts), path) if resumed is not None else None
             if link in stable_links:
                 path = self._link_at_stable_path(stable_root, link, path, version)
