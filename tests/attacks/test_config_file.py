@@ -75,7 +75,7 @@ CASES: dict[str, tuple[bytes, str]] = {
     "a module that is a path": (b'[worker]\nhandlers = ["../evil"]', "must be a list"),
     "dynamic loader variable": (b'[worker]\nenvironment = ["LD_PRELOAD"]', "'LD_PRELOAD' is invalid"),
     "all variables": (b'[worker]\nenvironment = ["*"]', "'*' is invalid"),
-    "cpus in resources table": (b"[worker.resources]\ncpus = 1", "cpus is a separate setting"),
+    "cpus in resources table": (b"[worker.resources]\ncpus = 1", "cpus is not allowed in this table"),
     "negative resource quantity": (b"[worker.resources]\ntape = -1", "'tape' is invalid"),
     # Conflicting settings.
     "timeout below heartbeat interval": (b"[network]\nheartbeat_s = 5\npeer_timeout_s = 1", "at least twice"),

@@ -71,7 +71,7 @@ from taskd.cli.main import main
 from taskd.files import writing
 
 signal.signal({number}, signal.SIG_DFL)
-writing.write_content = lambda descriptor, content, on_bytes: signal.raise_signal({number})
+writing.write_content = lambda descriptor, content, on_progress: signal.raise_signal({number})
 main()
 """
     environment = {**os.environ, "TASKD_SOCKET": str(shared.daemons[1].socket)}

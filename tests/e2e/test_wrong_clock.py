@@ -20,4 +20,4 @@ def test_daemon_refuses_to_start_when_clock_is_decades_behind(fresh: Cluster) ->
     head = fresh.add("head", "scheduler", "--node-id", "1", prefix=("faketime", "2002-01-01 12:00"))
     head.is_forked = False
     assert head.start(wait=False).wait_exit() == 1
-    assert "taskd: the system clock reads 2002-01-01" in head.log.read_text()
+    assert "taskd: the system date is 2002-01-01" in head.log.read_text()

@@ -507,7 +507,7 @@ def retains_history_forever(patch: Patch) -> None:
 @mutant
 def treats_missing_inputs_as_deleted(patch: Patch) -> None:
     """A task fails although an absent scheduler has its inputs."""
-    patch.set(KnownNodes, "recently_seen", lambda nodes, now_utc, but: [])
+    patch.set(KnownNodes, "recently_seen", lambda nodes, now_utc, exclude: [])
 
 
 @mutant
@@ -1413,8 +1413,10 @@ def treats_evicted_task_as_purged(patch: Patch) -> None:
     """A task is evicted from memory between receiving and comparing its row, and is treated as purged."""
     read_rows = LeaderContext.read_rows
 
-    def buggy(context: LeaderContext, ids: Iterable[bytes], then: Any, now: float, but: Container[bytes] = ()) -> None:
-        read_rows(context, [task_id for task_id in ids if task_id not in but], then, now, but)
+    def buggy(
+        context: LeaderContext, ids: Iterable[bytes], then: Any, now: float, exclude: Container[bytes] = ()
+    ) -> None:
+        read_rows(context, [task_id for task_id in ids if task_id not in exclude], then, now, exclude)
 
     patch.set(LeaderContext, "read_rows", buggy)
 
@@ -1777,7 +1779,7 @@ def drops_inherited_snapshots_on_retry(patch: Patch) -> None:
 @mutant
 def falls_back_in_a_manual_retry(patch: Patch) -> None:
     """A manual retry inherits the fallback snapshot chosen after an early failure."""
-    patch.set(checkpoints_module, "with_chosen_fallback", lambda state, wants_previous: state)
+    patch.set(checkpoints_module, "with_chosen_fallback", lambda state, use_previous: state)
 
 
 @mutant
