@@ -183,7 +183,9 @@ IN_THE_CLUSTER = {
             "python3 digest.py": f"{ONE_DISK} && {append_settings('services.toml')}",
             "taskd submit --http": "sudo install -o taskd -m 600 api-token* /etc/taskd/secrets",
         },
-        check="! taskd wait last && taskd show last | grep KeyError && kill %1 && ! wait %1",
+        # Later guides share the cluster, and `taskd doctor` fails while a stopped service is still registered.
+        check="! taskd wait last && taskd show last | grep KeyError && sudo taskd service deregister digest && "
+        "kill %1 && ! wait %1",
         has_failed_tasks=True,
     ),
     "interactive.md": GuideScenario(
