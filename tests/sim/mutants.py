@@ -648,7 +648,7 @@ def forgets_cancel_request(patch: Patch) -> None:
 
 @mutant
 def forgets_who_cancelled(patch: Patch) -> None:
-    """The join drops the name of the administrator."""
+    """A merge drops the name of the administrator who cancelled the task."""
     merge = join_module.merge_rows
 
     def buggy(mine: msg.TaskRow, theirs: msg.TaskRow, commit_id: msg.CommitId) -> msg.TaskRow:
@@ -931,7 +931,7 @@ def reruns_at_most_once_task(patch: Patch) -> None:
 
 @mutant
 def rejects_started_attempt(patch: Patch) -> None:
-    """An attempt that the worker has given up counts as returned, although its code has started meanwhile."""
+    """An attempt that the worker abandoned counts as rejected, although its code has since started."""
     reported_end = LaunchedAttempt.outcome_for_leader
 
     def buggy(attempt: LaunchedAttempt, ended: msg.AttemptEnded) -> msg.AttemptEnded:
@@ -942,19 +942,19 @@ def rejects_started_attempt(patch: Patch) -> None:
 
 @mutant
 def counts_rejections_as_failures(patch: Patch) -> None:
-    """A returned attempt uses a retry."""
+    """A rejected attempt consumes a retry."""
     patch.set(retry, "_UNCOUNTED", retry._UNCOUNTED - {Outcome.RETURNED})
 
 
 @mutant
 def keeps_all_rejections(patch: Patch) -> None:
-    """The record of a task grows with each return."""
+    """A task's record grows with each rejection."""
     patch.set(lifecycle_module, "_drop_oldest_rejection", _no_op)
 
 
 @mutant
 def waits_forever_for_setup(patch: Patch) -> None:
-    """A worker never gives up an attempt that makes no progress."""
+    """A worker never abandons an attempt that makes no progress."""
     patch.set(Worker, "_kill_stalled_attempts", _no_op)
 
 
