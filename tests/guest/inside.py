@@ -184,7 +184,7 @@ async def harness_with_exec() -> AsyncIterator[tuple[CommandHarness, Callable[[A
     streams: asyncio.Queue[Streams] = asyncio.Queue()
 
     async def start_in(key: AttemptKey, script: str) -> Streams:
-        stage.kind.connect_stream(ConnectStream(key, "stream"))
+        stage.runner.connect_stream(ConnectStream(key, "stream"))
         reader, writer = await streams.get()
         request = json.dumps({"kind": "process", "argv": ["/bin/sh", "-c", script]}).encode()
         writer.write(UPGRADE_RESPONSE + frame(FrameKind.OPEN, request))
