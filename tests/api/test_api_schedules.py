@@ -83,6 +83,14 @@ async def test_schedule_stored_with_legacy_field_name_keeps_its_per_task_files(s
     assert await start_run(scheduled_run(service, NOW_UTC), service) is None
 
 
+async def test_schedule_stored_with_empty_legacy_field_and_no_array_still_runs(service: FakeService) -> None:
+    await service.call("PUT", PATH, {**NIGHTLY, "tasks": {**TASK, "per_task_archives": {}}})
+    stored = service.get("schedule", "alice", "nightly").value.replace(b"per_task_archives", b"entry_archives")
+    await service.set_metadata("schedule", "alice", "nightly", stored)
+
+    assert await start_run(scheduled_run(service, NOW_UTC), service) is None
+
+
 async def test_repeated_put_is_idempotent_and_preserves_pause(service: FakeService) -> None:
     hourly = {"tasks": TASK, "every": "1h"}
     first = await service.call("PUT", PATH, hourly)

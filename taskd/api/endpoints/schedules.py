@@ -180,14 +180,13 @@ def _stored_schedule(row: MetadataRow) -> Schedule:
 def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
     """Rename the obsolete fields `entry_archives` and `array.at_once` in one task's JSON."""
     fields = _decode_fields(task) or {}  # The values stay raw, so that the user's params keep their exact text.
-    array = _decode_fields(fields.get("array", b"null"))
-    if array is None:
-        return task
-    if "at_once" in array:
-        array["max_concurrent"] = array.pop("at_once")
     if "entry_archives" in fields:
         fields["per_task_archives"] = fields.pop("entry_archives")
-    return msgspec.Raw(encode({**fields, "array": array}))
+    array = _decode_fields(fields.get("array", b"null"))
+    if array is not None and "at_once" in array:
+        array["max_concurrent"] = array.pop("at_once")
+        fields["array"] = msgspec.Raw(encode(array))
+    return msgspec.Raw(encode(fields))
 
 
 async def _validated_schedule(
