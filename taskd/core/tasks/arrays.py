@@ -66,12 +66,14 @@ def is_array_task(task_id: bytes) -> bool:
 
 def array_task_id_prefix(task_id: bytes) -> bytes:
     """Return the ID prefix shared by an array's tasks, given the ID of the array or of one of its tasks."""
-    return task_id[:6] + bytes((task_id[6] | _ARRAY_TASK,)) + task_id[7:ARRAY_PREFIX_BYTES]
+    kind = task_id[KIND_OFFSET] | _ARRAY_TASK
+    return task_id[:KIND_OFFSET] + bytes((kind,)) + task_id[KIND_OFFSET + 1 : ARRAY_PREFIX_BYTES]
 
 
 def array_id_prefix(task_id: bytes) -> bytes:
     """Return the ID prefix of the array that an array task belongs to. No other task has this prefix."""
-    return task_id[:6] + bytes((task_id[6] & ~_ARRAY_TASK | _ARRAY,)) + task_id[7:ARRAY_PREFIX_BYTES]
+    kind = task_id[KIND_OFFSET] & ~_ARRAY_TASK | _ARRAY
+    return task_id[:KIND_OFFSET] + bytes((kind,)) + task_id[KIND_OFFSET + 1 : ARRAY_PREFIX_BYTES]
 
 
 def array_task_id(array: bytes, index: int) -> bytes:
