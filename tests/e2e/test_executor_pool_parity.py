@@ -1,4 +1,4 @@
-"""Programs give the same results on an Executor as on ProcessPoolExecutor.
+"""Programs give the same results on an Executor as on ProcessPoolExecutor with the spawn start method.
 
 For a longer search: TASKD_TESTS_EXAMPLES=300 make test-slow ARGS="-k generated_programs"
 """
@@ -50,12 +50,11 @@ def test_calls_see_globals_and_functions_redefined_between_submissions(shared: C
 # -- Generated programs ------------------------------------------------------------------------------------------------
 
 HEAD = """
-import dataclasses, functools, json, multiprocessing, random, warnings
+import dataclasses, functools, json, multiprocessing, random
 from concurrent.futures import ProcessPoolExecutor
 from random import gauss, randrange
 from taskd import Executor
 
-warnings.simplefilter("ignore", DeprecationWarning)
 SCALE = 3
 buffer = []
 
@@ -117,10 +116,11 @@ def submitted(pool):
     calls = [pool.submit(call, item, number) for call, items in JOBS for number, item in enumerate(items)]
     return repr([call.exception() or call.result() for call in calls])
 
-with ProcessPoolExecutor(2, multiprocessing.get_context("fork")) as pool:
-    expected = [mapped(pool, 1)] * len(SIZES) + [submitted(pool)]
-with Executor(2) as pool:
-    print(json.dumps([[mapped(pool, size) for size in SIZES] + [submitted(pool)], expected]))
+if __name__ == "__main__":
+    with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as pool:
+        expected = [mapped(pool, 1)] * len(SIZES) + [submitted(pool)]
+    with Executor(2) as pool:
+        print(json.dumps([[mapped(pool, size) for size in SIZES] + [submitted(pool)], expected]))
 """
 
 
@@ -142,6 +142,10 @@ def programs(draw: st.DrawFn) -> str:
 
 @settings(max_examples=EXAMPLES, suppress_health_check=[HealthCheck.too_slow])
 @given(programs())
-def test_generated_programs_match_standard_pool_for_any_chunksize(shared: Cluster, program: str):
-    found, expected = run(shared, "-c", program)
+def test_generated_programs_match_standard_pool_for_any_chunksize(
+    shared: Cluster, tmp_path_factory: pytest.TempPathFactory, program: str
+):
+    script = tmp_path_factory.mktemp("generated") / "program.py"  # `spawn` imports the main program from its file.
+    script.write_text(program)
+    found, expected = run(shared, script)
     assert found == expected

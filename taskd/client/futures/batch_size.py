@@ -8,7 +8,7 @@ from statistics import median
 # The target duration of a task: long enough to hide the round trip to the worker, and short enough that all slots
 # finish together.
 TARGET_TASK_S = 0.2
-TARGET_STDERR_BYTES = 64 << 10  # Target stderr size per task, far below the size at which a worker truncates it.
+TARGET_OUTPUT_BYTES = 64 << 10  # Target output size per task, far below the size at which a worker truncates it.
 RECENT_TASKS = 8
 GROWTH_MAX = 8
 SHRINKAGE_MAX = 4
@@ -61,12 +61,11 @@ class BatchSizer:
         period, remainder = divmod(self._submit_tasks, max(self.tasks_max, TASKS_BETWEEN_PAUSES))
         return PAUSE_S if remainder == 0 and period <= PAUSES else 0.0
 
-    def on_finished(self, size: int, duration_s: float, stderr_bytes: int = 0) -> None:
+    def on_finished(self, size: int, duration_s: float, output_bytes: int = 0) -> None:
         """Record that a task with `size` calls took `duration_s` seconds, to size the next batches.
 
-        Heavy stderr output counts as extra time, so that batches stay too small for the worker to truncate it.
+        Heavy output counts as extra time, so that batches stay too small for the worker to truncate it.
         """
-        # Calls with a lot of stderr output count as slow.
-        duration_s = max(duration_s, TARGET_TASK_S * stderr_bytes / TARGET_STDERR_BYTES)
+        duration_s = max(duration_s, TARGET_TASK_S * output_bytes / TARGET_OUTPUT_BYTES)
         self._size = size
         self._call_s.append(duration_s / size)

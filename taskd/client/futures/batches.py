@@ -125,7 +125,7 @@ class CallBatch(futures.Future[Outcomes]):
         if outcome is None:
             futures.Future.cancel(self)  # Our override of `cancel` would try to stop the task again.
         elif isinstance(outcome, Outcomes):
-            self.sizer.on_finished(len(outcome), outcome.duration_s, outcome.stderr_bytes)
+            self.sizer.on_finished(len(outcome), outcome.duration_s, outcome.output_bytes)
         if self.set_running_or_notify_cancel():
             if isinstance(outcome, Outcomes):
                 self.set_result(outcome)

@@ -7,6 +7,7 @@ import os
 import secrets
 import sys
 import threading
+import warnings
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
@@ -32,7 +33,7 @@ from taskd.client.futures.serialization import (
     Pickled,
     PickleOutput,
 )
-from taskd.client.futures.task_codec import Initializer, TaskCodec
+from taskd.client.futures.task_codec import Initializer, TaskCodec, WorkingDirectory
 from taskd.client.submission import Options
 from taskd.errors import InvalidRequest
 from taskd.util.system.running_task import parent_field
@@ -51,15 +52,16 @@ UNSUPPORTED_OPTIONS = {
 
 
 class Executor(futures.Executor):
-    """Runs functions on all machines, as ProcessPoolExecutor does on one.
+    """Runs functions on all machines, as ProcessPoolExecutor with the "spawn" start method does on one.
 
     Example:
         with Executor() as executor:
             for score in executor.map(simulate, range(100_000)):
                 ...
 
-    Each call gets its own copy of its arguments. If a machine is lost, its calls run again elsewhere, unless
-    you pass `on_lost="fail"`. docs/how-to/notebooks.md lists what differs from the standard pool.
+    Each process imports your modules again, so module state that the caller has changed is not sent. Each call gets
+    its own copy of its arguments. If a machine is lost, its calls run again elsewhere, unless you pass
+    `on_lost="fail"`. docs/how-to/notebooks.md lists what differs from the standard pool.
 
     Args:
         max_workers: How many calls run at the same time. By default, as many as the cluster has slots.
@@ -129,15 +131,17 @@ class Executor(futures.Executor):
             "version": self._version,
             "send": files.send,
             "path": files.path,
-            "directory": task_options.get("cwd") or os.getcwd(),
         }
+        self._cwd_option = task_options.get("cwd", "")
+        self._files_directory = os.getcwd() if any(map(options.get, task_inputs.OPTIONS)) else ""
         self._blobs = BlobCache()
         self._main_program = MainProgram(self._blobs)
         self._codec = TaskCodec(self._client.files, self._blobs, UserModules(ship, files.root), files, params)
         may_run_twice = task_options.get("on_lost") != "fail"
         self._manager = ManagerThread(self._client, self._codec, executor_id, may_run_twice=may_run_twice)
-        self._unsent_initializer = None if initializer is None else (initializer, tuple(initargs))
-        self._initializer_lock = threading.Lock()
+        self._initializer = None if initializer is None else (initializer, tuple(initargs))
+        self._has_started = False
+        self._start_lock = threading.Lock()
         self._last_batch: tuple[CallBatch, Pickled] | None = None  # the latest batch from `submit`, and its function
         self._is_shut_down = False
         weakref.finalize(self, self._manager.close, wait=False)
@@ -266,7 +270,7 @@ class Executor(futures.Executor):
 
         `should_check_large_variables` also detects in-place changes to large globals, which requires hashing them.
         """
-        self._prepare_initializer()
+        self._start()
         self._main_program.check_for_changes(in_large_variables=should_check_large_variables)
         # `func` is the function inside a `functools.partial`. A callable object is named after its class.
         name = str(getattr(getattr(fn, "func", fn), "__name__", type(fn).__name__))
@@ -283,14 +287,30 @@ class Executor(futures.Executor):
 
         return pickle_call
 
-    def _prepare_initializer(self) -> None:
-        """Pickle the initializer at the first call, which is when the standard pool copies the main program."""
-        with self._initializer_lock:
-            if self._unsent_initializer is not None:
-                pickled, names, _ = self._pickle(self._unsent_initializer, FUNCTION_BYTES_MAX)
+    def _start(self) -> None:
+        """Capture the directory and the initializer at the first call, which is when the standard pool spawns."""
+        with self._start_lock:
+            if self._has_started:
+                return
+            self._codec.directory = self._working_directory()
+            if self._initializer is not None:
+                pickled, names, _ = self._pickle(self._initializer, FUNCTION_BYTES_MAX)
                 variables = self._main_program.snapshot_for_initializer(names)
                 self._codec.initializer = Initializer(variables.pickled, pickled)
-                self._unsent_initializer = None
+                self._initializer = None  # Its arguments may be large.
+            self._has_started = True
+
+    def _working_directory(self) -> WorkingDirectory:
+        if not self._files_directory:
+            return WorkingDirectory(self._cwd_option or os.getcwd(), current_directory())
+        if self._files_directory != os.getcwd():
+            warnings.warn(
+                f"taskd: calls see the files that the Executor sent from {self._files_directory}, not those in "
+                f"{os.getcwd()}. To use this directory, create the Executor after os.chdir",
+                RuntimeWarning,
+                stacklevel=5,
+            )
+        return WorkingDirectory(self._files_directory)
 
     def _pickle(self, value: object, inline_bytes_max: int) -> tuple[Pickled, set[str], int]:
         """Return the pickle, the main program's globals that it needs, and the bytes of memory that it adds."""
@@ -350,7 +370,4 @@ def _task_options(options: Mapping[str, Any], python: str) -> dict[str, Any]:
         raise ValueError(
             f"pass either `{file_option}` or `cwd`, not both: a task with sent files runs in a scratch directory"
         )
-    validated = {"umask": current_umask(), **parent_field(), **submission.validate_options(specified)}
-    if not file_option:
-        validated["submit_dir"] = current_directory()
-    return validated
+    return {"umask": current_umask(), **parent_field(), **submission.validate_options(specified)}

@@ -21,7 +21,7 @@ from taskd.client.arrays import short_id
 from taskd.client.endpoints import Chunk
 from taskd.client.errors import ApiError, TaskdError
 from taskd.client.futures.batches import CallBatch
-from taskd.client.futures.call_stderr import print_stderr
+from taskd.client.futures.call_output import print_output
 from taskd.client.futures.outcomes import InitializerRaised, Outcomes, make_task_error
 from taskd.client.futures.task_codec import TaskCodec
 from taskd.client.ids import new_id
@@ -322,7 +322,7 @@ class ManagerThread:
         if result.state == "cancelled":
             self._finish(batch, None)
             return
-        print_stderr(result, self._client)
+        print_output(result, self._client)
         if result.result is not None:
             self._on_outcomes(batch, result)
         elif result.error is not None and result.error.type == "NoInputs":

@@ -44,9 +44,9 @@ class InitializerRaised(BrokenProcessPool):
 class Outcomes:
     """The outcomes of one task's calls, in order. `duration_s` is their total run time."""
 
-    def __init__(self, task_id: str, duration_s: float, calls: Iterable[WireOutcome], stderr_bytes: int = 0) -> None:
+    def __init__(self, task_id: str, duration_s: float, calls: Iterable[WireOutcome], output_bytes: int = 0) -> None:
         self.duration_s = duration_s
-        self.stderr_bytes = stderr_bytes
+        self.output_bytes = output_bytes
         self._task_id = task_id
         self._calls = deque(calls)
 

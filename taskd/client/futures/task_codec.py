@@ -37,6 +37,13 @@ class Initializer(Struct, frozen=True):
     function_and_arguments: Pickled
 
 
+class WorkingDirectory(Struct, frozen=True):
+    """The client's directory in which calls run if the worker has it."""
+
+    path: str = ""
+    submit_dir: dict[str, Any] | None = None  # see `current_directory`; None if calls run in a scratch directory
+
+
 class TaskCodec:
     """Encodes and decodes an Executor's tasks. Methods block during file transfers, and raise TaskdError."""
 
@@ -50,6 +57,7 @@ class TaskCodec:
     ) -> None:
         """All tasks share `params`, and the options and archives in `executor_files`, which `files` has uploaded."""
         self.initializer: Initializer | None = None
+        self.directory = WorkingDirectory()
         self._files = files
         self._blobs = blobs
         self._modules = modules
@@ -78,7 +86,7 @@ class TaskCodec:
                 payload[name] = pickled.to_wire()
                 blobs += pickled.blobs()
 
-        params = {**self._params, "modules": modules.name}
+        params = {**self._params, "directory": self.directory.path, "modules": modules.name}
         data = pickle.dumps(payload, PROTOCOL)
         if len(data) > ARGUMENTS_BYTES_MAX:
             blobs.append(self._blobs.get(data)[0])
@@ -88,6 +96,8 @@ class TaskCodec:
         blobs = list(dict.fromkeys(blobs))
         names = self._upload(blobs)
         options = {"name": first.name, **self._executor_files.options, "id": task_id, "send": names}
+        if self.directory.submit_dir is not None:
+            options["submit_dir"] = self.directory.submit_dir
         # `encode_head` leaves the object open.
         return submission.encode_head("python", options, params=params) + b"}", blobs
 
@@ -117,7 +127,8 @@ class TaskCodec:
         text = result.result["calls"]
         data = self._download(text) if FILE_NAME.fullmatch(text) else b64decode(text)
         calls = pickle.loads(data)  # noqa: S301  # see docs/explanation/security.md
-        return Outcomes(result.id, result.result["took"], calls, result.result.get("stderr_bytes", 0))
+        output_bytes = result.result.get("stdout_bytes", 0) + result.result.get("stderr_bytes", 0)
+        return Outcomes(result.id, result.result["took"], calls, output_bytes)
 
     def _download(self, name: str, tries: int = DOWNLOAD_TRIES_MAX) -> bytes:
         """Download a task's pickled results, with up to `tries` tries, and then let the cluster delete the file."""

@@ -50,7 +50,7 @@ from taskd.worker.runner.base import (
     spawn_failed,
 )
 from taskd.worker.runner.handlers.process_manager import describe_status
-from taskd.worker.runner.output.memory_capture import MemoryCapture
+from taskd.worker.runner.output.memory_capture import MemoryCapture, WrittenOutput
 from taskd.worker.runner.start_message import build_command_line, start_message
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.runner.task_process import TaskProcess
@@ -65,9 +65,9 @@ IDLE_S = 60.0
 RESERVED_IDLE_S = 5.0
 EXIT_S_MAX = 5.0  # Time allowed for the exit hooks of libraries.
 CLOSE_S_MAX = 15.0
-# Limit on the stderr that a task sends to the client. In base64, this plus 256 KiB of outcomes fits in one result. The
-# shim retains at least this much: half of CALL_OUTPUT_BYTES_MAX.
-STDERR_BYTES_MAX = 512 << 10
+# Limit on the stdout and stderr, combined, that a task sends to the client. In base64, this plus 256 KiB of outcomes
+# fits in one result. The shim retains at least this much of each stream: half of CALL_OUTPUT_BYTES_MAX.
+FORWARDED_BYTES_MAX = 512 << 10
 UNREADABLE_REPLY = ErrorInfo(
     "UnreadableAnswer", "the function wrote to file descriptor 3, which is reserved for replies to the worker"
 )
@@ -361,18 +361,18 @@ class PythonProcess:
         """Report the current attempt as finished, with its output.
 
         `reply` is the process's response to the task's batch of Executor calls, if it sent one. The calls' outcomes
-        become the task's result, together with the stderr for the client to print.
+        become the task's result, together with the output for the client to print.
         """
         assert self.request is not None
         key = self.request.key
         self.request = None
-        written = self._output_capture.take(STDERR_BYTES_MAX)
+        written = self._output_capture.take(FORWARDED_BYTES_MAX)
         if reply is not None and reply.calls:
-            result: dict[str, object] = {"took": reply.took, "calls": reply.calls}
-            if written.stderr_bytes:
-                result |= {"stderr": written.stderr_tail, "stderr_bytes": written.stderr_bytes}
+            result = {"took": reply.took, "calls": reply.calls, **_forwarded_output(written)}
             report = structs.replace(report, result=_encode_json(result))
-        written = written._replace(stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:])
+        written = written._replace(
+            stdout_tail=written.stdout_tail[-OUTPUT_TAIL_BYTES:], stderr_tail=written.stderr_tail[-OUTPUT_TAIL_BYTES:]
+        )
         report = structs.replace(report, **written._asdict())
         self._runner.finished_buffer.add(attempt_ended(key, outcome, report, self.started_utc))
 
@@ -409,3 +409,19 @@ class PythonProcess:
         self._runner.processes.remove(self)
         self.exited.set_result(None)
         self._process.close()
+
+
+def _forwarded_output(written: WrittenOutput) -> dict[str, object]:
+    """Return the result fields from which the client prints a task's output.
+
+    Each stream gets half of FORWARDED_BYTES_MAX, plus whatever the other one does not use.
+    """
+    half_bytes = FORWARDED_BYTES_MAX // 2
+    fields: dict[str, object] = {}
+    if written.stdout_bytes:
+        kept_bytes = FORWARDED_BYTES_MAX - min(written.stderr_bytes, half_bytes)
+        fields |= {"stdout": written.stdout_tail[-kept_bytes:], "stdout_bytes": written.stdout_bytes}
+    if written.stderr_bytes:
+        kept_bytes = FORWARDED_BYTES_MAX - min(written.stdout_bytes, half_bytes)
+        fields |= {"stderr": written.stderr_tail[-kept_bytes:], "stderr_bytes": written.stderr_bytes}
+    return fields

@@ -5,14 +5,17 @@ Its argument is "standard" for ProcessPoolExecutor, or "taskd".
 
 import abc
 import collections
+import contextlib
 import dataclasses
 import decimal
 import enum
 import functools
 import json
 import multiprocessing
+import os
 import random
 import sys
+import tempfile
 import threading
 import typing
 import warnings
@@ -34,7 +37,7 @@ def case(function):
 
 def make_pool(*args, **kwargs):
     if sys.argv[1] == "standard":
-        return ProcessPoolExecutor(*args, mp_context=multiprocessing.get_context("fork"), **kwargs)
+        return ProcessPoolExecutor(*args, mp_context=multiprocessing.get_context("spawn"), **kwargs)
     from taskd import Executor
 
     return Executor(*args, python=sys.executable, **kwargs)
@@ -380,6 +383,25 @@ def each_pool_has_new_processes(pool):
         pool.submit(set_precision).result()
     with make_pool(2) as other:
         return [other.submit(third).result() for _ in range(4)]
+
+
+@case
+def module_state_changed_by_caller_is_not_sent(_):
+    with decimal.localcontext(prec=2), make_pool(1) as pool:
+        set_option("from caller", 5)
+        seen = pool.submit(option, "from caller").result() == 5, pool.submit(third).result()
+    del OPTIONS["from caller"]
+    return seen
+
+
+@case
+def working_directory_is_that_of_the_first_call(_):
+    with tempfile.TemporaryDirectory() as first, tempfile.TemporaryDirectory() as later, make_pool(1) as pool:
+        with contextlib.chdir(first):
+            seen = [pool.submit(os.getcwd).result()]
+        with contextlib.chdir(later):
+            seen.append(pool.submit(os.getcwd).result())
+    return [directory == first for directory in seen]
 
 
 # -- Errors ------------------------------------------------------------------------------------------------------------

@@ -36,11 +36,11 @@ def create_memory_file(name: str) -> int:
 
 
 def read_output_since(
-    stdout_fd: int, stderr_fd: int, stdout_start: int, stderr_start: int, stderr_bytes_max: int = OUTPUT_TAIL_BYTES
+    stdout_fd: int, stderr_fd: int, stdout_start: int, stderr_start: int, tail_bytes_max: int = OUTPUT_TAIL_BYTES
 ) -> WrittenOutput:
     """Return the sizes and tails of the output written since the given offsets."""
-    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_start, OUTPUT_TAIL_BYTES)
-    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_start, stderr_bytes_max)
+    stdout_bytes, stdout_tail = _size_and_tail(stdout_fd, stdout_start, tail_bytes_max)
+    stderr_bytes, stderr_tail = _size_and_tail(stderr_fd, stderr_start, tail_bytes_max)
     return WrittenOutput(stdout_bytes, stderr_bytes, stdout_tail, stderr_tail)
 
 
@@ -55,7 +55,7 @@ class MemoryCapture:
         # Duplicate the descriptors: a handler may reopen descriptor 1 on another file, which must never be truncated.
         self._stdout_fd, self._stderr_fd = descriptors or (os.dup(STDOUT), os.dup(STDERR))
 
-    def take(self, stderr_bytes_max: int = OUTPUT_TAIL_BYTES) -> WrittenOutput:
+    def take(self, tail_bytes_max: int = OUTPUT_TAIL_BYTES) -> WrittenOutput:
         """Return the output written since the previous call to this method, and advance the offsets past it."""
         stdout_fd = self._stdout_fd
         stderr_fd = self._stderr_fd
@@ -66,7 +66,7 @@ class MemoryCapture:
             return WrittenOutput()
         if stdout_end == self.stdout_start and stderr_end == self.stderr_start:
             return WrittenOutput()
-        written = read_output_since(stdout_fd, stderr_fd, self.stdout_start, self.stderr_start, stderr_bytes_max)
+        written = read_output_since(stdout_fd, stderr_fd, self.stdout_start, self.stderr_start, tail_bytes_max)
         self.stdout_start = _truncate_if_large(stdout_fd, stdout_end)
         self.stderr_start = _truncate_if_large(stderr_fd, stderr_end)
         return written
