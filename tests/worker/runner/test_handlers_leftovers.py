@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -58,6 +59,27 @@ async def test_leftover_process_is_killed_when_call_finishes(harness: HandlerHar
     assert not is_alive(result_of(finished))
     (warning,) = finished.report.warnings
     assert "left processes behind" in warning
+
+
+async def terminate_started_program(harness: HandlerHarness, type: str, directory: Path, grace_s: float) -> set[str]:
+    """Terminate a call once its program has started, and return the files that they wrote."""
+    launch = harness.launch_request(type, directory=str(directory))
+    (key,) = harness.start_all(replace(launch, spec=replace(launch.spec, grace_s=grace_s)))
+    await until((directory / "started").exists)
+    harness.pool.terminate(key)
+    assert (await harness.wait_finished(key)).outcome is not Outcome.OK
+    return set(os.listdir(directory))
+
+
+@pytest.mark.parametrize("type", ["run_saving_program", "run_saving_program_in_shell", "await_saving_program"])
+async def test_program_of_terminated_call_gets_sigterm_and_grace_period(
+    harness: HandlerHarness, tmp_path: Path, type: str
+) -> None:
+    assert await terminate_started_program(harness, type, tmp_path, grace_s=60) == {"started", "saved"}
+
+
+async def test_finally_block_runs_although_program_ignores_sigterm(harness: HandlerHarness, tmp_path: Path) -> None:
+    assert await terminate_started_program(harness, "run_stubborn_program", tmp_path, 1) == {"started", "cleaned"}
 
 
 async def test_subprocess_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:

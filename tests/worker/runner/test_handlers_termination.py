@@ -338,7 +338,7 @@ async def test_handler_process_crashes_leak_no_file_descriptors(tmp_path: Path) 
     async with HandlerHarness(tmp_path) as harness:
         for _ in range(5):
             await harness.run("vanish", how="exit", status=1)
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/proc/self/fd")) <= before  # Descriptors of earlier tests may still be closing.
 
 
 @pytest.mark.parametrize("is_async", [False, True])

@@ -155,7 +155,7 @@ class CallRunner:
                 results.append((False, info))
         return {"took": time.perf_counter() - started_at, "calls": results}, first_error
 
-    def cancel(self, number: int) -> bool:
+    def cancel(self, number: int, grace_s: float) -> bool:
         """Mark a call as terminated, from another thread. If it is a running async call, cancel it.
 
         Returns False if it was not cancelled, in which case the caller must interrupt the handler with SIGTERM.
@@ -164,7 +164,7 @@ class CallRunner:
         task = self._task
         if task is None or self.current_call != number:
             return False
-        task.get_loop().call_soon_threadsafe(self._cancel, task)
+        task.get_loop().call_soon_threadsafe(self._cancel, task, grace_s)
         return True
 
     def close(self) -> None:
@@ -270,9 +270,10 @@ class CallRunner:
             self._leftover_tasks = LeftoverTasks(self._asyncio_runner.get_loop(), packages)
         return self._asyncio_runner.get_loop()
 
-    def _cancel(self, task: asyncio.Task[Any]) -> None:
+    def _cancel(self, task: asyncio.Task[Any], grace_s: float) -> None:
         """Cancel a call's asyncio task, unless the call has finished since `cancel` scheduled this."""
         if self._task is task:
+            self.processes.terminate_and_wait(grace_s)
             task.cancel()
 
 

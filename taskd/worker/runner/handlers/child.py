@@ -214,7 +214,7 @@ class Child:
                 if other in self.outstanding
             }
             self._terminate_requested_at[number] = time.monotonic()
-        self._send_control(Terminate(number))
+        self._send_control(Terminate(number, self.outstanding[number].spec.grace_s))
 
     def has_ignored_terminate(self, number: int, for_s: float) -> bool:
         """Whether the process has ignored `terminate` for `for_s` seconds despite not being busy with a call."""

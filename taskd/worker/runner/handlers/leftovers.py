@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 SETTLE_S = 0.1  # Time for leftovers to finish on their own, such as an asyncio task that was cancelled but not awaited.
 SETTLE_POLL_S = 0.005
 CANCEL_TIMEOUT_S = 2.0  # Time for the `finally` blocks of cancelled asyncio tasks.
+CLEANUP_RESERVE_S = 1.0
 NAMES_MAX = 5  # per warning
 _LIBRARY_DIRECTORIES = frozenset({"site-packages", "dist-packages"})
 # These modules identify the helper processes that multiprocessing and joblib start once per program.
@@ -50,6 +51,18 @@ class LeftoverProcesses:
         pids = self._find()
         descendants = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
         process_tree.signal_groups(pids + descendants, signal.SIGTERM)
+
+    def terminate_and_wait(self, grace_s: float) -> None:
+        """Stop the processes of a call that is about to be interrupted, and block until they have exited.
+
+        This must precede the interruption, because `subprocess.run` and asyncio respond to it with SIGKILL. It must
+        block the handler, which would otherwise take the exit of its child for success. The end of the grace period is
+        reserved for the handler's `finally` blocks.
+        """
+        deadline = time.monotonic() + grace_s - min(CLEANUP_RESERVE_S, grace_s / 2)
+        self.terminate()
+        while self._find() and time.monotonic() < deadline:
+            time.sleep(SETTLE_POLL_S)
 
     def _may_exist(self) -> bool:
         """Whether this process has a child, or has reaped one (which may have left an orphan) since the last check.

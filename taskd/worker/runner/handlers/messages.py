@@ -96,10 +96,12 @@ class RecallCalls(Control, frozen=True):
 class Terminate(Control, frozen=True):
     """Asks the process to stop a call, or to drop it if it has not started.
 
-    A running async call is cancelled; any other running call gets an exception. The process then exits.
+    The call's child processes get SIGTERM first. A running async call is then cancelled; any other running call gets an
+    exception. The process then exits.
     """
 
     number: int
+    grace_s: float = 0.0  # time until the pool kills the process
 
 
 class CallsReturned(Control, frozen=True):

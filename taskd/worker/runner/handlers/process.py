@@ -87,6 +87,7 @@ class HandlerProcess:
         self._fork_guard = ForkGuard(pool)
         self._is_exiting = False  # If set, the last result is not sent; the pool reads it from the shared page.
         self._term_target = 0  # The number of the call that SIGTERM is meant for.
+        self._term_grace_s = 0.0  # That call's grace period.
 
     def run(self, setup: Setup) -> None:
         """Run the pool's calls in order until it closes the stream.
@@ -292,6 +293,8 @@ class HandlerProcess:
         if not running:
             raise SystemExit(0)
         self._call_runner.terminated_call = running
+        if target:
+            self._call_runner.processes.terminate_and_wait(self._term_grace_s)
         raise Terminated
 
     # -- The watcher ---------------------------------------------------------------------------------------------------
@@ -347,7 +350,7 @@ class HandlerProcess:
         if isinstance(message, RecallCalls):
             self._send_notice(self._return_unstarted(message.last))
         else:
-            self._terminate(message.number)
+            self._terminate(message.number, message.grace_s)
         return True
 
     def _return_unstarted(self, last: int) -> CallsReturned:
@@ -364,14 +367,14 @@ class HandlerProcess:
             except IndexError:
                 return CallsReturned(first, last)
 
-    def _terminate(self, number: int) -> None:
+    def _terminate(self, number: int, grace_s: float) -> None:
         """Drop an unstarted call, or interrupt a running one: by cancellation if it is async, otherwise with
         SIGTERM.
         """
         if self._drop_if_unstarted(number):
             self._send_notice(CallsReturned(number, number))
         else:
-            self._interrupt_running_call(number)
+            self._interrupt_running_call(number, grace_s)
 
     def _drop_if_unstarted(self, number: int) -> bool:
         """Prevent an unread or queued call from starting. Returns False if it is too late."""
@@ -387,11 +390,12 @@ class HandlerProcess:
                     waiting = []
         return is_unread or bool(waiting)
 
-    def _interrupt_running_call(self, number: int) -> None:
+    def _interrupt_running_call(self, number: int, grace_s: float) -> None:
         """Cancel or signal a call as soon as its handler is running. No-op if the call has finished."""
         for _ in range(TERMINATE_TRIES):
             if self._call_runner.current_call == number:
-                if not self._call_runner.cancel(number):
+                if not self._call_runner.cancel(number, grace_s):
+                    self._term_grace_s = grace_s
                     self._term_target = number
                     signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
                 return

@@ -117,3 +117,34 @@ def take_memory(size_bytes: int, seconds: float) -> int:
 def wait_for_oom_score(is_high: bool) -> None:
     while (int(Path("/proc/self/oom_score_adj").read_text()) > 900) != is_high:
         time.sleep(0.05)
+
+
+# Saves for longer than any wait for leftovers, and then exits as if it had succeeded.
+_SAVING = "trap 'sleep 2.5; touch saved; exit 0' TERM; touch started; sleep 1000 & wait"
+
+
+@task("run_saving_program")
+def run_saving_program(directory: Path) -> None:
+    subprocess.run(["bash", "-c", _SAVING], cwd=directory, check=True)
+    (directory / "published").touch()
+
+
+@task("run_saving_program_in_shell")
+def run_saving_program_in_shell(directory: Path) -> None:
+    subprocess.run(["sh", "-c", 'bash -c "$0"; true', _SAVING], cwd=directory, capture_output=True, check=False)
+    (directory / "published").touch()
+
+
+@task("await_saving_program")
+async def await_saving_program(directory: Path) -> None:
+    child = await asyncio.create_subprocess_exec("bash", "-c", _SAVING, cwd=directory)
+    await child.wait()
+    (directory / "published").touch()
+
+
+@task("run_stubborn_program")
+def run_stubborn_program(directory: Path) -> None:
+    try:
+        subprocess.run(["bash", "-c", "trap '' TERM; touch started; exec sleep 1000"], cwd=directory, check=True)
+    finally:
+        (directory / "cleaned").touch()
