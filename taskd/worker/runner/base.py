@@ -51,6 +51,7 @@ NOT_FOR_HANDLERS = (
     *("RUNTIME_DIRECTORY", "STATE_DIRECTORY", "CACHE_DIRECTORY", "LOGS_DIRECTORY"),
     *("CONFIGURATION_DIRECTORY", "CREDENTIALS_DIRECTORY"),
 )
+GPU_SELECTORS = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
 PATH_DEFAULT = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 
@@ -114,13 +115,15 @@ def base_environment(inherited: Sequence[str] = INHERITED) -> dict[str, str]:
 def handler_environment() -> dict[str, str]:
     """Return the daemon's environment variables that handler processes inherit: all except NOT_FOR_HANDLERS.
 
-    Handlers get more than commands do, because their code belongs to the worker's operator.
+    Handlers get more than commands do, because their code belongs to the worker's operator. They see GPUs under the
+    numbers that TASKD_RESOURCE_GPUS uses, which are those of nvidia-smi.
     """
     variables = {}
     for name, value in os.environ.items():
-        if not _matches_any(name, NOT_FOR_HANDLERS) and _is_unicode(name + value):
+        renumbers_gpus = name in GPU_SELECTORS and value not in ("", "-1")  # These two values hide all GPUs.
+        if not _matches_any(name, NOT_FOR_HANDLERS) and _is_unicode(name + value) and not renumbers_gpus:
             variables[name] = value
-    return variables
+    return variables | {"CUDA_DEVICE_ORDER": "PCI_BUS_ID"}
 
 
 def _matches_any(name: str, patterns: Sequence[str]) -> bool:

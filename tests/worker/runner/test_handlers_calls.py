@@ -249,6 +249,17 @@ async def test_handler_process_has_separate_process_group_and_inherits_env_but_n
     assert found["inheritable"] == [0, 1, 2]
 
 
+@pytest.mark.parametrize("variable", ["CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"])
+@pytest.mark.parametrize(("selection", "inherited"), [("2,3", None), ("GPU-8f1c", None), ("", ""), ("-1", "-1")])
+async def test_handler_sees_gpus_under_the_numbers_that_the_worker_assigns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str, selection: str, inherited: str | None
+) -> None:
+    monkeypatch.setenv(variable, selection)
+    async with HandlerHarness(tmp_path) as stage:
+        environment = (await stage.result("process"))["env"]
+    assert (environment.get(variable), environment["CUDA_DEVICE_ORDER"]) == (inherited, "PCI_BUS_ID")
+
+
 async def test_input_files_of_many_concurrent_calls_do_not_exhaust_file_descriptors(tmp_path: Path) -> None:
     launches = []
     for number in range(600):
