@@ -14,6 +14,7 @@ from taskd.core.tasks.spec import ErrorInfo, TaskSpec
 from taskd.daemon.worker import software as software_module
 from taskd.daemon.worker.software import Software
 from taskd.protocol.messages import AttemptKey, Term
+from taskd.util.system.programs import container_shell_argv
 
 KEY = AttemptKey(bytes(16), 1, Term(1, 2, 3), 4)
 
@@ -54,7 +55,7 @@ async def test_wrapper_arguments_are_prepended_to_command() -> None:
     software = await checked_software(WorkerSection(software={"slow": ("nice", "-n", "5", "nice", "-n", "5")}))
     wrapper = ("nice", "-n", "5", "nice", "-n", "5")
     assert spec_with(software, argv=("true",), software="slow") == TaskSpec("command", argv=(*wrapper, "true"))
-    assert spec_with(software, shell="a | b", software="slow").argv == (*wrapper, "/bin/sh", "-c", "a | b")
+    assert spec_with(software, shell="a | b", software="slow").argv == (*wrapper, *container_shell_argv("a | b"))
     assert spec_with(software, shell="a | b") == TaskSpec("command", shell="a | b")
 
 

@@ -224,7 +224,7 @@ def _planned_example(task: NewTask) -> PlannedExample:
 def _shell_line(array_task: TaskSpec, array: TaskSpec) -> str:
     """Format an array task's command as a shell line, preceded by the variables that differ between tasks."""
     variables = [f"{name}={shlex.quote(value)}" for name, value in array_task.env.items() if value != array.env[name]]
-    return " ".join([*variables, shlex.join(array_task.argv or ("sh", "-c", array_task.shell))])
+    return " ".join([*variables, shlex.join(array_task.argv or ("bash", "-c", array_task.shell))])
 
 
 # -- Reading -----------------------------------------------------------------------------------------------------------

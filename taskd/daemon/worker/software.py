@@ -26,7 +26,7 @@ from taskd.daemon.logs import log
 from taskd.util.formats.problem import Problem
 from taskd.util.system import subprograms
 from taskd.util.system.dedicated_thread import run_in_new_thread
-from taskd.util.system.programs import SHELL
+from taskd.util.system.programs import container_shell_argv
 from taskd.worker.runner.base import base_environment
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 
@@ -151,7 +151,7 @@ class Software:
             problem = f"{spec.software!r} is a command on this worker: functions need a directory with bin/python3"
             return error_info("NoSoftware", problem)
         env = _job_environment(spec, self._node_name) if spec.software == SLURM_JOB else spec.env
-        argv = (*definition, *(spec.argv or (SHELL, "-c", spec.shell)))
+        argv = (*definition, *(spec.argv or container_shell_argv(spec.shell)))
         return LaunchRequest(request.key, replace(spec, argv=argv, shell="", env=env, software=""))
 
 

@@ -14,7 +14,8 @@ import sys
 
 PYTHON_VERSIONS = tuple(f"3.{minor}" for minor in range(9, 20))
 BUNDLED_PYTHON = "python"  # the Python directory inside a taskd bundle: see install/deploy/bundle.py
-SHELL = "/bin/sh"
+POSIX_SHELL = "/bin/sh"
+_BASH_PATHS = ("/bin/bash", "/usr/bin/bash", "/usr/local/bin/bash")  # Not PATH, which tasks and users can override.
 NOT_EXECUTABLE_STATUS = 126
 NOT_FOUND_STATUS = 127
 _HEAD_BYTES = 256  # Linux reads this much of a file to find its interpreter.
@@ -35,6 +36,17 @@ def find_program(name: str, path: str) -> str | None:
                 return candidate
             not_executable = not_executable or candidate
     return not_executable
+
+
+def default_shell() -> str:
+    """Return the path of bash, or of the POSIX shell if this machine has no bash."""
+    return next((path for path in _BASH_PATHS if os.access(path, os.X_OK)), POSIX_SHELL)
+
+
+def container_shell_argv(line: str) -> tuple[str, ...]:
+    """Return a command that runs a shell line in bash, or in the POSIX shell, wherever that command is started."""
+    choose_shell = f'command -v bash >/dev/null && exec bash -c "$1"; exec {POSIX_SHELL} -c "$1"'
+    return (POSIX_SHELL, "-c", choose_shell, POSIX_SHELL, line)
 
 
 def is_shell_script(program: str) -> bool:

@@ -37,7 +37,7 @@ from taskd.files.keys import task_key
 from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
 from taskd.util.ipc.frames import close_all
-from taskd.util.system.programs import SHELL
+from taskd.util.system.programs import default_shell
 from taskd.worker.runner.base import OnProgress, OutcomeBuffer, WorkerContext, attempt_ended
 from taskd.worker.runner.output.capture import Capture
 from taskd.worker.runner.output.output import Output
@@ -231,7 +231,7 @@ class CommandRunner:
                 names=files.required_archives,
                 is_array_task=spec.array_task is not None,
             )
-        argv = (SHELL, "-c", spec.shell) if spec.shell else spec.argv
+        argv = (default_shell(), "-c", spec.shell) if spec.shell else spec.argv
         command = build_command_line(spec, argv, transfer, self._context, self._supervisor)
         variables = {**DEFAULT_VARIABLES, **command.environment, **self._context.environment(key, spec.array_task)}
         return structs.replace(command, environment=variables)
@@ -350,7 +350,7 @@ def _prints_result(spec: TaskSpec) -> bool:
 def _advice_for_missing_module(spec: TaskSpec) -> str:
     """Return the advice for a missing Python module, or "" if the task selected its own environment."""
     if spec.files is not None and spec.files.environment:
-        return "a Python module is missing: list its package in the project's dependencies (your own as `-e .`)"
+        return "a Python module is missing from the project's environment on the worker"
     if spec.files is not None and spec.files.project is not None:
         return (
             "a Python module is missing: activate the project's environment, or list its packages in requirements.txt"
@@ -361,19 +361,15 @@ def _advice_for_missing_module(spec: TaskSpec) -> str:
 
 
 def _advice_for_denied_access(spec: TaskSpec, command: CommandLine) -> str:
-    """Return the advice for a task that fails with "Permission denied", or "" if there is none.
-
-    The denied file is unknown, so this lists every way in which the task has fewer permissions than its owner.
-    """
-    differences = []
+    """Return the advice for a task that fails with "Permission denied", or "" if there is none."""
     if command.files is not None and command.files.data:
-        differences.append("--data is read-only: if the command writes there, use --send instead")
+        return "--data is read-only: if the command writes there, use --send instead"
     if not command.runs_as_submitter:
-        differences.append(
+        return (
             f"the task ran as a user other than {spec.owner}: if it needs your files, use --send and --fetch, "
             'or see "Tasks that run as you" in docs/how-to/users-and-permissions.md'
         )
-    return ". Also, ".join(differences)
+    return ""
 
 
 def make_recovery_note(key: AttemptKey, spec: TaskSpec) -> RecoveryNote:

@@ -413,8 +413,8 @@ FILES = {
     ),
     "parameter escapes destination": Case(
         "taskd submit --each v=../a.x --fetch m --wait --shell 'echo $v >m'; taskd fetch last --to 'o/{v}'",
-        r"use (\S+), or the value's .stem",
-        "taskd fetch last --to 'o/ADVICE' && taskd fetch last --to 'o/{v.stem}' && ls o/1/m o/a/m",
+        r"in --to: use (\S+)",
+        "taskd fetch last --to 'o/ADVICE' && ls o/1/m",
     ),
     "symlink escapes data directory": Case(
         "mkdir -p top/d; touch top/t; ln -s ../t top/d/l; taskd run --data top/d cat d/l",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 from collections.abc import Iterator
@@ -15,6 +16,7 @@ from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import OUTPUT_TAIL_BYTES, RESULT_BYTES_MAX, ArrayTask, Outcome, TaskSpec
 from taskd.files.directory_query import DirectoryId, StateQuery
 from taskd.protocol.messages import AttemptKey
+from taskd.util.system.programs import container_shell_argv
 from taskd.worker.supervisor.users import TaskIdentity
 from tests.support.runner_harness import CommandHarness, new_key, traversable_directory, unblock, until
 from tests.worker.programs import PYTHON
@@ -51,6 +53,30 @@ async def test_command_exit_status_is_reported_with_timestamps_and_output(stage:
     long = await stage.run("seq", "100000", "119999")
     assert (long.report.stdout_bytes, len(long.report.stdout_tail)) == (140_000, OUTPUT_TAIL_BYTES)
     assert long.stdout.endswith("119998\n119999\n")
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "for fold in {1..3}; do echo $fold; done",
+        "if [[ -d / ]]; then echo yes; else echo no; fi",
+        "sh -c 'sleep 0.2; echo trained' &>log; cat log",
+        r"echo 'a\nb'; echo -e 'a\nb'",
+        "set -o pipefail; false | true",
+        "diff <(echo a) <(echo a) && words=(a b) && echo ${#words[@]}",
+    ],
+)
+async def test_shell_line_and_script_without_shebang_behave_as_in_bash(
+    stage: CommandHarness, tmp_path: Path, shared_dir: Path, line: str
+) -> None:
+    bash = await asyncio.create_subprocess_exec("bash", "-c", line, cwd=tmp_path, stdout=asyncio.subprocess.PIPE)
+    stdout, _ = await bash.communicate()
+    script = shared_dir / "no-shebang"
+    script.write_text(line)
+    script.chmod(0o755)
+    in_container = await stage.run(*container_shell_argv(line))
+    for finished in (await stage.run(shell=line), await stage.run(str(script)), in_container):
+        assert (finished.report.exit_code, finished.stdout) == (bash.returncode, stdout.decode())
 
 
 async def test_ptrace_traceme_program_still_receives_signals(stage: CommandHarness) -> None:
@@ -251,7 +277,7 @@ async def test_spawn_failure_reports_reason_and_shell_exit_code(stage: CommandHa
 async def test_writing_taskd_error_file_sets_task_error_type_and_message(
     stage: CommandHarness, written: str, error_type: str, message: str
 ) -> None:
-    finished = await stage.run(shell=f"echo '{written}' > $TASKD_ERROR_FILE; exit 1")
+    finished = await stage.run(shell=f"echo -e '{written}' > $TASKD_ERROR_FILE; exit 1")
     assert (finished.error.type, finished.error.message) == (error_type, message)
 
 

@@ -82,7 +82,8 @@ def start_process(
         except OSError as error:
             if error.errno != errno.ENOEXEC or not programs.is_shell_script(program):
                 raise
-            return _spawn(programs.SHELL, (programs.SHELL, program, *command_line.argv[1:]), environment, files, cgroup)
+            shell = programs.default_shell()
+            return _spawn(shell, (shell, program, *command_line.argv[1:]), environment, files, cgroup)
     except OSError as error:
         message = programs.exec_error_message(
             error, program, display_name=name if command_line.has_secret_path else program

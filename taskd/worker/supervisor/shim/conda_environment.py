@@ -14,7 +14,7 @@ from msgspec import Struct
 from taskd.files import environment_archive
 from taskd.files.environment_archive import CondaList
 from taskd.util.formats.urls import strip_url_credentials
-from taskd.util.system.programs import SHELL
+from taskd.util.system.programs import default_shell
 from taskd.worker.supervisor.shim.checked_copy import metadata_checksum
 from taskd.worker.supervisor.shim.installer import Installer, environment_error
 from taskd.worker.supervisor.shim_messages import SetupStep
@@ -106,7 +106,7 @@ class CondaPrefix:
     def activate(self, step: SetupStep) -> dict[str, str]:
         """Return the variables that `conda activate` sets or changes."""
         output = self._installer.capture_output(
-            step, [shutil.which("bash") or SHELL, "-c", _ACTIVATE_SCRIPT, self._program, self.path]
+            step, [default_shell(), "-c", _ACTIVATE_SCRIPT, self._program, self.path]
         )
         before, _, after = map(_parse_env_output, output.partition(b"\0\0"))
         if "CONDA_PREFIX" not in after:

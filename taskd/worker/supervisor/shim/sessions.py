@@ -266,9 +266,8 @@ class Sessions:
         try:
             if self.start_command is None:
                 raise ValueError("the task's command is not running: its files or packages may still be downloading")
-            shell = "bash" if programs.find_program("bash", os.defpath) else programs.SHELL
             session.pid = self.start_command(
-                request.argv or [shell], {"TERM": request.term} if request.term else {}, files
+                request.argv or [programs.default_shell()], {"TERM": request.term} if request.term else {}, files
             )
         except (NotStarted, ValueError):
             session.close()
