@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from taskd.client.responses import Result
@@ -19,6 +19,8 @@ Row = dict[str, Any]
 BUILT_IN_COLUMNS = ("index", "state", "seconds", "memory_peak", "worker_name", "reason")
 METRIC_PREFIX = "output."  # prefix of metric columns
 _INTEGER = re.compile(r"[-+]?[0-9]{1,300}")
+_QUANTITY = re.compile(r"(?P<number>[-+]?[0-9]+(?:\.[0-9]+)?) ?(?P<unit>[A-Za-z%\N{MICRO SIGN}][A-Za-z/]*)")
+NESTING_MAX = 8  # keys in one column name; deeper objects stay in one cell
 NOT_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}  # see util/formats/python_json.py
 LISTED_MAX = 3  # array tasks listed in one failure line
 WASTE_FACTOR = 4  # An array is over-reserved if its largest task used less than the reservation divided by this.
@@ -31,8 +33,9 @@ def make_row(result: Result, metric_prefix: str = METRIC_PREFIX) -> Row:
     The columns are `index`, its parameters, `state`, `seconds`, `memory_peak`, the keys of its result, and `reason` if
     it is blocked or did not succeed. A task without a result has its metrics, and `worker_name` if it is running.
 
-    A result that is not an object goes in the `result` column. If a name is taken, it gets the prefix `parameter.` or
-    `result.`. A key that only repeats a parameter is omitted.
+    The keys of nested objects are joined with dots, as in `val.loss`. A result that is not an object goes in the
+    `result` column. If a name is taken, it gets the prefix `parameter.` or `result.`. A key that only repeats a
+    parameter is omitted.
     """
     row: Row = {"index": result.index}
     for name, text in result.parameters.items():
@@ -42,7 +45,7 @@ def make_row(result: Result, metric_prefix: str = METRIC_PREFIX) -> Row:
     row["memory_peak"] = result.memory_peak
     if result.result is not None:
         values = result.result if isinstance(result.result, dict) else {"result": result.result}
-        for key, value in values.items():
+        for key, value in _flatten(values):
             if key not in row and key not in BUILT_IN_COLUMNS:
                 row[key] = NOT_FINITE.get(value, value) if isinstance(value, str) else value
             elif key not in result.parameters or not _repeats_parameter(result.parameters[key], value):
@@ -58,6 +61,14 @@ def make_row(result: Result, metric_prefix: str = METRIC_PREFIX) -> Row:
         if reason:
             row["reason"] = reason
     return row
+
+
+def _flatten(values: dict[str, Any], prefix: str = "", depth: int = 1) -> Iterator[tuple[str, Any]]:
+    for key, value in values.items():
+        if isinstance(value, dict) and value and depth < NESTING_MAX:
+            yield from _flatten(value, f"{prefix}{key}.", depth + 1)
+        else:
+            yield prefix + key, value
 
 
 def _repeats_parameter(text: str, value: object) -> bool:
@@ -104,9 +115,12 @@ def varies(rows: Sequence[Row], column: str) -> bool:
 
 
 def sort_rows(rows: Sequence[Row], column: str, *, is_descending: bool = False) -> list[Row]:
-    """Sort rows by a column: numbers, then other values as text, then rows without a value or with NaN."""
+    """Sort rows by a column: numbers, then other values as text, then rows without a value or with NaN.
+
+    Quantities such as "90 s" are grouped by unit, and sorted by their numbers within each group.
+    """
     numbers: list[tuple[float, Row]] = []
-    texts: list[tuple[str, Row]] = []
+    texts: list[tuple[tuple[str, float], Row]] = []
     rest: list[Row] = []
     for row in rows:
         value = row.get(column)
@@ -115,10 +129,21 @@ def sort_rows(rows: Sequence[Row], column: str, *, is_descending: bool = False) 
         elif value is None or isinstance(value, float):
             rest.append(row)
         else:
-            texts.append((str(value), row))
+            texts.append((_text_sort_key(str(value)), row))
     numbers.sort(key=lambda pair: pair[0], reverse=is_descending)
     texts.sort(key=lambda pair: pair[0], reverse=is_descending)
     return [row for _, row in (*numbers, *texts)] + rest
+
+
+def _text_sort_key(text: str) -> tuple[str, float]:
+    quantity = _QUANTITY.fullmatch(text)
+    return (text, 0) if quantity is None else (quantity["unit"], float(quantity["number"]))
+
+
+def find_units(rows: Iterable[Row], column: str) -> list[str]:
+    """Return the distinct units of a column's quantities, such as "s" for "90 s", in alphabetical order."""
+    quantities = (_QUANTITY.fullmatch(value) for row in rows if isinstance(value := row.get(column), str))
+    return sorted({quantity["unit"] for quantity in quantities if quantity is not None})
 
 
 # -- Summary of a finished array ---------------------------------------------------------------------------------------

@@ -57,6 +57,7 @@ _SCORES = _COMMON_METRICS | {
     "psnr",
     "iou",
 }
+_DIMENSIONLESS = _SCORES - {"error", "mse", "rmse", "mae"}  # In "loss: 0.3 improved", the word is not a unit.
 _QUALIFIERS = frozenset({"best", "final", "mean", "std", "min", "max"})  # "best acc=0.9" is not a point of "acc".
 _PREPOSITIONS = frozenset({"of", "on", "for", "in", "at", "over", "after", "with"})
 _LOG_LEVELS = frozenset({"DEBUG", "INFO", "WARNING"})
@@ -84,24 +85,25 @@ _UNIT_FACTORS: dict[str, float] = {
     "ns": 1e-9,
     **dict.fromkeys(("us", "\N{MICRO SIGN}s", "\N{GREEK SMALL LETTER MU}s", "microseconds"), 1e-6),
     **dict.fromkeys(("ms", "msec", "milliseconds"), 1e-3),
-    **dict.fromkeys(("s", "sec"), 1),
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1),
     **dict.fromkeys(("min", "mins", "minute", "minutes"), 60),
     **dict.fromkeys(("h", "hour", "hours"), 3600),
+    **dict.fromkeys(("day", "days"), 86400),
+    "bytes": 1,
     **{
         unit: parse_size_bytes(f"1{unit}") for unit in ("kB", "KB", "MB", "GB", "TB", "kiB", "KiB", "MiB", "GiB", "TiB")
     },
 }
 _ANY_UNIT = "|".join(_UNIT_FACTORS)
-_UNIT = re.compile(
-    r"(?! (?:min|h)[ /]+[-+.\w])"  # These words also begin names: "loss 0.3 min loss 0.2".
-    rf" ?(?P<unit>{_ANY_UNIT})"
-    r"(?![\w-])"  # not the start of a word, as in "ms-ssim"
-)
-# The name of the next number follows. It may begin like a unit.
-_NEXT_NAME = re.compile(
-    rf" {_WORD}(?:\s*=|[(\[]| {_NUMBER})"  # "MB/s=120", "min(x)", "ms/batch 12"
-    rf"|(?: {_WORD}){{1,{_NAME_WORDS}}}(?: \(\w+\))?\s*:"  # "hours left: 4", "h (m): 4"
-)
+# The units that a name can state, as in "time_ms". In a name, "min" and "h" usually mean minimum and height.
+_NAMED_UNIT_FACTORS = {unit.lower(): factor for unit, factor in _UNIT_FACTORS.items() if unit not in ("min", "h")}
+# A word after a number, which may be its unit: "ms", "Gbit/s". The "x" of a factor is not a unit, nor is "ms-ssim".
+_UNIT = re.compile(r"(?!x) ?(?P<word>(?P<unit>[^\W\d]\w*+)(?:/(?P<per>\w++))?+)(?!-)")
+# The name of the next number follows: "MB/s=120", "h (m): 4", "min(x)", "ms/batch 12".
+_NEXT_NAME = re.compile(rf" {_WORD}(?:\s*=|[(\[]| {_NUMBER}|(?: \(\w+\))?\s*:)")
+# The next word is either a unit or the start of the next name: "hours left: 4", "min loss 0.2".
+_UNIT_OR_NAME = re.compile(rf"(?: {_WORD}){{2,{_NAME_WORDS}}}(?: \(\w+\))?\s*:| (?:min|h)[ /]+[-+.\w]")
+_END_OF_FIELD = re.compile(rf"\.?\s*(?:\Z|[-,;|()\[\]])|\s\s|\t| {_WORD}\s*=")
 # The number is only the start of a longer token.
 _CONTINUED = re.compile(
     r"[-:.][0-9]"  # a date, a time, a version or a file location
@@ -141,6 +143,7 @@ _LAST_WORDS = re.compile(rf"(?<![\w./@-]){_WORD}(?: {_WORD}){{0,9}}\Z")
 _WORD_OR_PATH = re.compile(r"[\w./-]+(?:'s)?")
 _END_OF_TRAINING = re.compile(r"(?:finished|done|after) training|training (?:finished|done|completed?)", re.IGNORECASE)
 _NAME_DELIMITER = re.compile("[ _./-]")
+_SCORE_DELIMITER = re.compile("[^a-z0-9]")
 _SPACES = re.compile(r"\s{3,}")
 _LETTERS = re.compile("[a-z]+")
 
@@ -257,7 +260,8 @@ def _numbers_in_text(line: str) -> Iterator[tuple[str, Axis | None, str]]:
         elif _AMBIGUOUS.match(line, end):
             yield name, None, _parse_percentage(number, line[end:])
         else:
-            yield name, None, _to_base_unit(name, number, line[end:])
+            name, value = _apply_unit(name, number, line[end:])
+            yield name, None, value
 
 
 def _is_value(label: _Label, number: str, after: str) -> bool:
@@ -273,18 +277,31 @@ def _is_value(label: _Label, number: str, after: str) -> bool:
     return not is_duration
 
 
-def _to_base_unit(name: str, number: str, rest: str) -> str:
-    """Convert a metric's value to seconds or bytes if `rest`, the text after it, starts with a unit like "ms".
+def _apply_unit(name: str, number: str, rest: str) -> tuple[str, str]:
+    """Return a metric's name and value such that values with different units never share a name unconverted.
 
-    This keeps a series comparable when a log switches units. The number is unchanged if the metric's name already
-    states that unit, as in "time_ms".
+    `rest` is the text after the number. Durations and sizes are converted. Any other unit becomes part of the name, as
+    in "speed (Gbit/s)", and so does a unit that might instead start the next name.
     """
     match = _UNIT.match(rest)
     if match is None or _NEXT_NAME.match(rest):
-        return number
-    if match["unit"].lower() in _LETTERS.findall(name.lower()):
-        return number
-    value = float(number.replace(",", "")) * _UNIT_FACTORS[match["unit"]]
+        return name, number
+    is_known = match["unit"] in _UNIT_FACTORS
+    has_base_denominator = _UNIT_FACTORS.get(match["per"], 1) == 1  # "MB/s" and "ms/step", but not "MB/min"
+    if is_known and has_base_denominator and not _UNIT_OR_NAME.match(rest):
+        return name, _convert(name, number, match["unit"])
+    is_unit = is_known or match["per"] or _END_OF_FIELD.match(rest, match.end())
+    is_dimensionless = not _DIMENSIONLESS.isdisjoint(_SCORE_DELIMITER.split(name.lower()))
+    if not is_unit or is_dimensionless or match["word"].lower() in _SPLITS | _QUALIFIERS:
+        return name, number
+    return f"{name} ({match['word']})"[-METRIC_NAME_CHARS_MAX:], number
+
+
+def _convert(name: str, number: str, unit: str) -> str:
+    """Convert a duration or size to the unit that its name states, or else to seconds or bytes."""
+    named_units = [word for word in _LETTERS.findall(name.lower()) if word in _NAMED_UNIT_FACTORS]
+    target_factor = _NAMED_UNIT_FACTORS[named_units[0]] if named_units else 1
+    value = float(number.replace(",", "")) * _UNIT_FACTORS[unit] / target_factor
     return f"{value:.15g}"  # without the rounding error of the product
 
 

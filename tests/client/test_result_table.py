@@ -68,6 +68,18 @@ def test_numeric_strings_sort_numerically_and_missing_values_last() -> None:
     assert [row["x"] for row in sort_rows(rows, "x", is_descending=True)][:4] == ["10", 2, "1e-3", "b"]
 
 
+def test_nested_results_become_dotted_columns() -> None:
+    result = {"val": {"loss": "NaN", "top": {"1": 0.5}}, "val.loss": 2, "empty": {}, "sizes": [{"a": 1}]}
+    row = make_row(Result(id="", index=1, state="succeeded", result=result))
+    assert math.isnan(row["val.loss"])
+    assert list(row.items())[-4:] == [("val.top.1", 0.5), ("result.val.loss", 2), ("empty", {}), ("sizes", [{"a": 1}])]
+
+
+def test_quantities_are_sorted_by_number_only_within_one_unit() -> None:
+    rows = [{"x": value} for value in ("900 ms", "10s", "2 days", "9.5 s", "1000ms")]
+    assert [row["x"] for row in sort_rows(rows, "x")] == ["2 days", "900 ms", "1000ms", "9.5 s", "10s"]
+
+
 def test_excess_memory_request_is_reported_only_if_far_above_peak_usage() -> None:
     results = [Result("", "succeeded", memory_peak=peak << 20) for peak in (100, 200)]
     assert memory_advice(results, 8 << 30).startswith("each task reserved 8GiB of memory, and the largest used 200MiB")

@@ -30,6 +30,9 @@ PRINTED = [
     '{"loss": "diverged", "text": "-5"}',
     '{"loss": 0.25}',
     "not JSON",
+    '{"loss": "10 s", "val": {"loss": 9.5, "top": {"5": 1, "1": {}}}, "val.loss": 1}',
+    '{"loss": "9s"}',
+    '{"loss": "900 ms"}',
 ]
 
 
@@ -72,7 +75,7 @@ def cells_of(text: str) -> list[list[str]]:
 
 def test_table_and_csv_match_cli_output(visit: Visit, lab: Replicas, odd_results: str) -> None:
     page = visit(f"/task/{odd_results}").page
-    page.get_by_text("all 7 with lr=1 failed: overflow (exit code 3)").wait_for()
+    page.get_by_text("all 10 with lr=1 failed: overflow (exit code 3)").wait_for()
     for order in ("ascending", "descending"):
         page.get_by_role("button", name="loss", exact=True).press("Enter")
         page.locator(f"th[aria-sort={order}]").get_by_text("loss").wait_for()
@@ -97,7 +100,7 @@ def test_result_keys_and_values_are_escaped(visit: Visit, odd_results: str, sche
         page.get_by_role("img", name=f"{column} over").wait_for()
     assert page.locator("img").count() == 0
     assert not visitor.violations()
-    page.get_by_role("link", name="8", exact=True).click()
+    page.get_by_role("link", name="11", exact=True).click()
     page.get_by_role("list", name="Parameters").get_by_text("lr 1").wait_for()
     assert not visitor.violations()
 

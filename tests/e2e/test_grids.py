@@ -350,3 +350,23 @@ def test_parameter_names_can_contain_dots(taskd: Taskd) -> None:
         "two names map to the same shell variable"
         in taskd("submit", "--each=a.b=1", "--each=a_b=2", "--shell", "true").stderr
     )
+
+
+def test_nested_results_are_sortable(taskd: Taskd) -> None:
+    taskd("submit", "--each=k=10.5,9.5,1e-05", "--wait", "echo", '{"val": {"loss": {k} } }')
+    rows = csv.DictReader(taskd("results", "last", "--sort", "val.loss", "--csv").stdout.splitlines())
+    assert [row["k"] for row in rows] == ["1e-05", "9.5", "10.5"]
+
+
+def test_values_with_different_units_are_never_ranked_against_each_other(taskd: Taskd) -> None:
+    taskd("submit", "--each=rate=1.2 Gbit/s,950 Mbit/s,80 Mbit/s", "--wait", "echo", "speed: {rate}, size: 3 km")
+    ambiguous = taskd("results", "last", "--sort", "speed")
+    assert (ambiguous.returncode, "specify one column by its full name" in ambiguous.stderr) == (2, True)
+
+    one_unit = taskd("results", "last", "--sort", "speed (Mbit/s)", "--csv")
+    assert [row["index"] for row in csv.DictReader(one_unit.stdout.splitlines())] == ["3", "2", "1"]
+    assert "speed (Gbit/s) have another unit" in one_unit.stderr
+
+    assert "different units (Gbit/s, Mbit/s)" in taskd("results", "last", "--sort", "rate").stderr
+    unambiguous = taskd("results", "last", "--sort", "size", "--csv")
+    assert (unambiguous.returncode, unambiguous.stderr) == (0, "")

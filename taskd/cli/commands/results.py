@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import sys
 import textwrap
 import time
@@ -47,6 +48,7 @@ from taskd.client.result_table import (
     Row,
     collect_columns,
     find_constant_columns,
+    find_units,
     make_row,
     sort_rows,
     varies,
@@ -57,6 +59,7 @@ from taskd.schema.tasks import UNFINISHED
 CELL_CHARS_MAX = 60
 HEADINGS = {"index": "#", "seconds": "time", "memory_peak": "memory", "worker_name": "machine"}  # for display
 METRIC_MARK = "*"  # suffix for a number that was parsed from the output
+UNIT_SUFFIX = re.compile(r" \((?!stdout|stderr)[^\W\d][\w/]*\)\Z")  # as in "speed (Gbit/s)"
 REFRESH_S = 1.0
 PIPE_REFRESH_S = 10.0
 NOTE_LINES = 4  # the heading and the typical notes
@@ -103,7 +106,9 @@ def results(session: Session, task_id: str, *, sort: str | None, watch: bool, as
     metric_prefix = METRIC_PREFIX if as_csv or as_json else ""
     rows = [make_row(result, metric_prefix) for result in task_results]
     columns = collect_columns(rows)
-    if sort is not None and not watch and _sort_column(columns, sort) is None:
+    if sort is not None and (sort_column := _sort_column(columns, sort)) is not None:
+        _warn_of_mixed_units(rows, columns, sort_column)
+    elif sort is not None and not watch:
         raise click.UsageError(_unknown_column_message(columns, sort))
     if as_json:
         objects = ({name: _json_value(value) for name, value in row.items()} for row in _sort_rows(rows, columns, sort))
@@ -181,8 +186,8 @@ def _render_frame(lines: Sequence[str], notes: Sequence[str]) -> str:
 def _sort_column(columns: Sequence[str], sort: str) -> str | None:
     """Return the column that --sort specifies, or None if no column or several columns match.
 
-    The name may be a heading, and the metric prefix is optional. If there is no exact match, case and the difference
-    between spaces and underscores are ignored.
+    The name may be a heading, and the metric prefix is optional. If there is no exact match, case, a unit in
+    parentheses, and the difference between spaces and underscores are ignored.
     """
     name = sort.removeprefix("-")
     spellings = (name, METRIC_PREFIX + name, name.removeprefix(METRIC_PREFIX))
@@ -194,13 +199,25 @@ def _sort_column(columns: Sequence[str], sort: str) -> str | None:
 
 
 def _normalize_column(column: str) -> str:
-    """Normalize a column name for comparison, so that "Test accuracy" equals "test_accuracy"."""
-    return column.removeprefix(METRIC_PREFIX).lower().replace(" ", "_")
+    """Normalize a column name for comparison, so that "Test speed (it/s)" equals "test_speed"."""
+    return UNIT_SUFFIX.sub("", column.removeprefix(METRIC_PREFIX)).lower().replace(" ", "_")
+
+
+def _warn_of_mixed_units(rows: Sequence[Row], columns: Sequence[str], sort_column: str) -> None:
+    """Warn if the sort order does not rank all values, because they have units that cannot be converted."""
+    name = _normalize_column(sort_column)
+    namesakes = [column for column in columns if _normalize_column(column) == name]
+    if unranked := [column for column in namesakes if UNIT_SUFFIX.findall(column) != UNIT_SUFFIX.findall(sort_column)]:
+        warn(f"the values in {sanitize(', '.join(unranked))} have another unit, and do not affect the order")
+    if len(units := find_units(rows, sort_column)) > 1:
+        warn(f"the values have different units ({', '.join(units)}), so the rows are sorted by unit first")
 
 
 def _unknown_column_message(columns: Sequence[str], sort: str) -> str:
     known = ", ".join(sanitize(_heading(column, columns)) for column in columns)
-    return f"--sort {sort}: no task has such a result yet. The columns are: {known}"
+    is_ambiguous = _normalize_column(sort.removeprefix("-")) in map(_normalize_column, columns)
+    problem = "specify one column by its full name" if is_ambiguous else "no task has such a result yet"
+    return f"--sort {sort}: {problem}. The columns are: {known}"
 
 
 def _sort_rows(rows: list[Row], columns: Sequence[str], sort: str | None) -> list[Row]:

@@ -9,6 +9,8 @@ const NOT_FINITE = new Map([["NaN", NaN], ["Infinity", Infinity], ["-Infinity", 
 const DECIMAL = /^\s*[-+]?(\d+(\.\d*)?|\.\d+)(e[-+]?\d+)?\s*$/i;
 const INTEGER = /^[-+]?\d{1,300}$/;
 const INFINITE = /^\s*[-+]?inf(inity)?\s*$/i;
+const QUANTITY = /^([-+]?\d+(?:\.\d+)?) ?([A-Za-z%\u00b5][A-Za-z/]*)$/;
+const NESTING_MAX = 8; // keys in one column name
 const NO_COLUMNS = new Set();
 const NAMED_MAX = 3; // tasks listed per failure line
 
@@ -34,7 +36,7 @@ export function rowOf(task, metricPrefix = METRIC_PREFIX) {
   row.set("seconds", task.seconds);
   row.set("memory_peak", task.memory_peak);
   if (task.result != null) {
-    for (const [key, value] of asMap(isObject(task.result) ? task.result : { result: task.result })) {
+    for (const [key, value] of flatten(isObject(task.result) ? task.result : { result: task.result })) {
       if (!row.has(key) && !BUILTIN_COLUMNS.includes(key)) row.set(key, NOT_FINITE.get(value) ?? value);
       else if (!isSame(parameters.get(key), value)) row.set(`result.${key}`, value);
     }
@@ -53,6 +55,13 @@ export function rowOf(task, metricPrefix = METRIC_PREFIX) {
   Object.assign(row, { id: task.id, array: task.array, attempts: task.attempts });
   row.customExitCode = task.reason && task.exit_code !== 1 ? task.exit_code : null;
   return row;
+}
+
+function* flatten(values, prefix = "", depth = 1) {
+  for (const [key, value] of asMap(values)) {
+    if (isObject(value) && asMap(value).size && depth < NESTING_MAX) yield* flatten(value, `${prefix}${key}.`, depth + 1);
+    else yield [prefix + key, value];
+  }
 }
 
 function isSame(text, value) {
@@ -108,7 +117,8 @@ export function constantColumns(rows) {
   return candidates.filter(([column, value]) => rows.every((row) => isEqual(value, row.get(column)))).map(([column]) => column);
 }
 
-/** Sort rows by a column: numbers first, then other values as text, then missing values and NaN. */
+/** Sort rows by a column: numbers first, then other values as text, then missing values and NaN.
+ * Quantities such as "90 s" are grouped by unit. */
 export function sortedBy(rows, column, isDescending) {
   const numbers = [];
   const texts = [];
@@ -116,13 +126,18 @@ export function sortedBy(rows, column, isDescending) {
   for (const row of rows) {
     const value = row.get(column);
     const key = exactNumberOf(value);
-    if (key !== null) numbers.push({ key, row });
+    if (key !== null) numbers.push({ key, amount: 0, row });
     else if (value == null || typeof value === "number") rest.push(row);
-    else texts.push({ key: textOf(value), row });
+    else texts.push({ ...textSortKey(textOf(value)), row });
   }
   const sign = isDescending ? -1 : 1;
-  const compare = (a, b) => sign * ((a.key > b.key) - (a.key < b.key));
+  const compare = (a, b) => sign * ((a.key > b.key) - (a.key < b.key) || a.amount - b.amount);
   return [...numbers.sort(compare), ...texts.sort(compare)].map(({ row }) => row).concat(rest);
+}
+
+function textSortKey(text) {
+  const [, amount = 0, key = text] = QUANTITY.exec(text) ?? [];
+  return { key, amount: Number(amount) };
 }
 
 /** A task's label in lists, such as "lr=0.1 seed=2". */
