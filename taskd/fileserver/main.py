@@ -64,6 +64,7 @@ from taskd.fileserver.evictable_replication import LISTING_NAME, LOOKUP_NAME, Ar
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.local_worker import LocalWorker, ReclaimSpaceRequest, ReclaimSpaceResponse
 from taskd.fileserver.schedulers import TRANSFER_CHUNK_BYTES, Cluster, OtherSchedulers
+from taskd.fileserver.scrubber import PackScrubber
 from taskd.fileserver.streams import StreamRelay
 from taskd.protocol.messages import NodeInfo
 from taskd.transport.handshake_limits import rate_limit_key
@@ -143,6 +144,7 @@ class FilesConnection(HttpConnection):
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
         except (Refused, OSError):
             transport.abort()
+            return
         self.move_to_counter(self._file_server.connections)
         worker_connections = self._file_server.worker_connections
         exceeds_worker_limit = self.has_worker_key and len(worker_connections) >= WORKER_CONNECTIONS_MAX
@@ -249,6 +251,7 @@ class FileServer:
         self._evictable_replicas = EvictableReplicator(
             self._store, self._other_schedulers, self._replicas, self._evictor
         )
+        self._scrubber = PackScrubber(self._store)
         self._streams = StreamRelay(self._other_schedulers)
         self._control = control
         self._claims = ClaimChecker(self._send_to_daemon)
@@ -270,6 +273,7 @@ class FileServer:
             servers.append(loop.create_task(self._replicas.sync_forever(self._send_to_daemon)))
             servers.append(loop.create_task(self._evictable_replicas.sync_forever()))
             servers.append(loop.create_task(self._evictor.maintain_free_space()))
+            servers.append(loop.create_task(self._scrubber.scrub_forever()))
         while message := await _next_message(self._control):
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
@@ -617,6 +621,7 @@ class FileServer:
         if request.method == "POST":
             await self._fetch_with_timeout(name)
             self._store.renew(name)
+            self._scrubber.on_renewed(name)
         elif self._store.snapshot_id(name) == snapshot_id and self._store.uploader(name).user == uploader.user:
             await self._replicas.release(name)
         return web.json_response({})

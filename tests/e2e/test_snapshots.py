@@ -20,6 +20,7 @@ from taskd.client import ApiError, Client
 from taskd.client.arrays import array_task_id
 from taskd.worker.supervisor import process_tree
 from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
+from tests.support.file_server_pid import find_file_server_pid
 from tests.support.runner_harness import descendants, needs_root, traversable_directory
 from tests.support.snapshots import new_cgroup
 
@@ -86,6 +87,35 @@ def test_files_curves_and_output_survive_worker_loss(fresh: Cluster, capfd: pyte
         assert (taskd(["logs", "last", "--attempt", "1"]), capfd.readouterr().out.count("epoch")) == (0, 3)
 
 
+def test_corrupt_snapshot_is_repaired_while_its_task_still_runs(fresh: Cluster) -> None:
+    fresh.start(2)
+    weights = os.urandom(1 << 20)
+    (fresh.directory / "weights").write_bytes(weights)
+    script = f"""
+    if test -e weights; then exec cmp weights {fresh.directory}/weights; fi
+    cp {fresh.directory}/weights .; while true; do date +%N > step; echo saved; sleep 1; done
+    """
+
+    def packs() -> set[Path]:
+        """Return the leader's archives that are large enough to hold the weights."""
+        with suppress(FileNotFoundError):
+            return {path for path in fresh.head.home.glob("*/files/" + "?" * 64) if path.stat().st_size > len(weights)}
+        return set()
+
+    with Client(resume=True) as client:
+        task = client.submit_command(script)
+        wait_for_snapshot(task, b"saved")
+        (pack,) = eventually(packs)
+        with pack.open("r+b") as file:
+            file.seek(len(weights) // 2)
+            file.write(bytes(100))
+        os.kill(find_file_server_pid(fresh.head), signal.SIGKILL)  # Its successor does not wait an hour to scrub.
+        eventually(lambda: not pack.exists() and packs(), 60)
+        wait_for_snapshot(task, b"saved")
+        crash(worker_of(fresh, task))
+        assert result_of(task).state == "succeeded"
+
+
 def test_original_attempt_keeps_its_directory_when_duplicate_starts_on_same_machine(fresh: Cluster) -> None:
     go = fifo(fresh.start(2))
     with Client(fetch=["result"], resume=True) as client:
@@ -109,9 +139,9 @@ def test_task_falls_back_to_previous_snapshot_if_resumed_attempt_fails_immediate
         go.write_text("")
         result = result_of(task)
     assert result.is_success
-    assert "continues in the directory" in result.origins[1]
-    assert "its previous snapshot" in result.origins[2]
-    assert displaced_files(result.origins[2]) == {"ckpt": "torn\n"}
+    assert "continues in the directory" in result.origins[0]
+    assert "its previous snapshot" in result.origins[1]
+    assert displaced_files(result.origins[1]) == {"ckpt": "torn\n"}
 
 
 def displaced_files(origin: str) -> dict[str, str]:
