@@ -33,6 +33,7 @@ NOISE = [
     "http_response_code(200);",
     "header('HTTP/1.1 200 OK'); header('Status: 200 OK'); header('Content-Length: 2');",
     "header('Location: /login'); header('Content-Encoding: gzip');",
+    "header_register_callback(fn () => http_response_code(200));",
     "register_shutdown_function(function () { @http_response_code(200); echo 'late'; });",
     "set_exception_handler(function () { echo '{}'; exit(0); });",
 ]

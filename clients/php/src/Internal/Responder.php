@@ -133,6 +133,7 @@ final class Responder
         $this->status = $status;
         $this->contentLength = strlen($body);
         if (!headers_sent()) {
+            header_register_callback($this->setHeaders(...)); // PHP keeps only one, and the task may have replaced it.
             $this->setHeaders();
         }
         echo $body;
