@@ -345,7 +345,7 @@ ROUTES: tuple[Route, ...] = (
 
 def find_route(method: str, path: str) -> tuple[Route, str]:
     """Return the route for a request and the value of its path variable. Raises NotFound, MethodNotAllowed."""
-    methods, argument = _find_methods(path)
+    methods, argument = _find_methods(path, method)
     if not methods:
         raise NotFound(f"path {path} not found; GET /openapi.json lists all paths")
     route = methods.get(method)
@@ -356,7 +356,7 @@ def find_route(method: str, path: str) -> tuple[Route, str]:
 
 def takes_archive(method: str, path: str) -> bool:
     """Whether the body of a request is an archive, which must not be read into memory."""
-    route = _find_methods(path)[0].get(method)
+    route = _find_methods(path, method)[0].get(method)
     return route is not None and route.takes_archive
 
 
@@ -365,17 +365,20 @@ def allowed_methods(path: str) -> tuple[str, ...]:
     return tuple(_find_methods(path)[0])
 
 
-def _find_methods(path: str) -> tuple[dict[str, Route], str]:
-    """Return a path's routes by HTTP method (empty if none match), and the value of its `{id}`."""
+def _find_methods(path: str, method: str = "") -> tuple[dict[str, Route], str]:
+    """Return a path's routes by HTTP method (empty if none match), and the value of its `{id}`.
+
+    A literal path takes precedence only for its own methods, so that `GET /v1/tasks/clean` finds a task named "clean".
+    """
     methods = _FIXED_ROUTES.get(path)
-    if methods is not None:
+    if methods is not None and method in methods:
         return methods, ""
     segments = path.split("/", 5)
     for index in range(3, min(len(segments), 5)):
-        methods = _PARAMETERIZED_ROUTES.get("/".join([*segments[:index], "{id}", *segments[index + 1 :]]))
-        if methods is not None and segments[index]:
-            return methods, unquote(segments[index])
-    return {}, ""
+        by_id = _PARAMETERIZED_ROUTES.get("/".join([*segments[:index], "{id}", *segments[index + 1 :]]))
+        if by_id is not None and segments[index]:
+            return {**by_id, **(methods or {})}, unquote(segments[index])
+    return methods or {}, ""
 
 
 _FIXED_ROUTES: dict[str, dict[str, Route]] = {}

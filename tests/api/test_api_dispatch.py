@@ -42,7 +42,13 @@ def test_unsupported_method_error_lists_allowed_methods() -> None:
     with pytest.raises(MethodNotAllowed, match="/v1/tasks takes POST and GET, not PUT"):
         find_route("PUT", "/v1/tasks")
     assert allowed_methods("/v1/tasks") == ("POST", "GET")
-    assert allowed_methods("/v1/tasks/cancel") == ("POST",), "a literal segment takes precedence over an ID"
+
+
+@pytest.mark.parametrize("name", ["cancel", "clean", "retry", "wait"])
+def test_task_can_have_the_name_of_a_bulk_operation(name: str) -> None:
+    by_name, argument = find_route("GET", f"/v1/tasks/{name}")
+    assert (by_name.path, argument) == ("/v1/tasks/{id}", name)
+    assert find_route("POST", f"/v1/tasks/{name}")[0].path == f"/v1/tasks/{name}"
 
 
 async def test_errors_share_one_format(service: FakeService) -> None:
