@@ -66,6 +66,9 @@ from taskd.util.formats.urls import redact_password
 
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
+SUCCEEDED_TWICE_WARNING = (
+    "it succeeded more than once, and only one result was kept. Tasks that depend on it may have used another result"
+)
 
 _FILES_FIELD = b"files"  # An encoded report contains this field name if the task returned files.
 _SNAPSHOTS_FIELD = b"copies"  # likewise
@@ -493,6 +496,8 @@ def _result(
             origins = tuple(filter(None, map(origin_line, record.attempts)))
             snapshot = _snapshot_files_view(row, spec, record, caller)
             warnings += _previous_snapshot_hint(row, spec, record)
+        if sum(attempt.outcome is Outcome.OK for attempt in record.attempts) > 1:
+            warnings += (SUCCEEDED_TWICE_WARNING,)
     if files is not None:
         is_owner = row is not None and row.owner == caller.user
         if not (is_owner or caller.is_admin):

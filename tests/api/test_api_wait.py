@@ -10,7 +10,8 @@ import msgspec
 import pytest
 
 from taskd.api.endpoints import wait
-from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, TaskState
+from taskd.api.task_views import SUCCEEDED_TWICE_WARNING
+from taskd.core.tasks.spec import ErrorInfo, Outcome, Report, ResultFiles, TaskState
 from taskd.schema.tasks import ProgressView
 from tests.support.fake_service import ALICE, FakeService, raw_id
 
@@ -48,6 +49,15 @@ async def test_result_of_failed_task_includes_error_and_reason(service: FakeServ
     _, payload = await service.call("GET", f"/v1/tasks/{task}/result")
     expected_error = {"type": "ValueError", "message": "no such file", "traceback": "Traceback …"}
     assert payload == expected_result(task, state="failed", error=expected_error, reason="it failed 1 time")
+
+
+async def test_task_that_succeeded_on_both_sides_of_partition_has_warning(service: FakeService) -> None:
+    task = await service.add({"argv": ["train"], "fetch": ["model"]})
+    report = Report(files=ResultFiles("a" * 64, 1, 1))
+    service.finish(task, report, state=TaskState.QUEUED)
+    service.finish(task, report)
+    _, payload = await service.call("GET", f"/v1/tasks/{task}/result")
+    assert payload["warnings"] == [SUCCEEDED_TWICE_WARNING]
 
 
 async def test_unfinished_task_returns_current_state(service: FakeService) -> None:
