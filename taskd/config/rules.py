@@ -155,10 +155,10 @@ def file_path() -> Rule:
 
 
 def http_url() -> Rule:
-    """Return the validation rule for a setting that must be an HTTP URL."""
+    """Return the validation rule for a setting that must be one HTTP URL, not a comma-separated list."""
 
     def read(value: object) -> str:
-        if not isinstance(value, str) or not is_http_url(value):
+        if not isinstance(value, str) or not is_http_url(value) or re.match(r"[^?]*,https?://", value):
             raise ValueError
         return value
 

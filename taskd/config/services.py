@@ -65,8 +65,9 @@ def read_declaration(name: str, fields: Mapping[str, object]) -> ServiceDeclarat
     _read_field("name", _TYPE, name)
     for field in fields:
         if field not in _FIELDS:
-            advice = rules.did_you_mean(field, _FIELDS) or "write a name with a dot in quotes"
-            raise InvalidDeclaration(field, f"is not one of {', '.join(_FIELDS)}; {advice}")
+            problem = f"is not one of {', '.join(_FIELDS)}"
+            suggestion = rules.did_you_mean(field, _FIELDS)
+            raise InvalidDeclaration(field, f"{problem}; {suggestion}" if suggestion else problem)
     if "url" not in fields:
         raise InvalidDeclaration("url", "is missing")
     values = {field: _read_field(field, _FIELDS[field], value) for field, value in fields.items()}

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from taskd.config import rules
 from taskd.config.services import ServiceDeclaration
 from taskd.config.settings import SETTINGS, Config, get_setting, load
 from taskd.errors import ConfigError
@@ -27,12 +28,6 @@ FILE_CASES = {
     ),
     "the largest size": Remedy(
         "worker.memory = -1", "from .* to (.*)", "worker.memory = 'ADVICE'", [{"worker.memory": 1 << 50}]
-    ),
-    "a name with a dot": Remedy(
-        "[worker.services]\na.b = 'http://h'",
-        "a name with a dot in quotes",
-        "[worker.services]\n'a.b' = 'http://h'",
-        [{"worker.services": {"a.b": ServiceDeclaration("http://h", ("a.b",))}}],
     ),
     "a service": Remedy(
         "worker.services.a = 'h'",
@@ -97,3 +92,10 @@ def test_name_suggested_for_misspelled_environment_variable_works(name: str) -> 
         load("/dev/null", {remedy.invalid_input: "3"})
     variables = remedy.inputs_after(caught.value.message)
     assert [load("/dev/null", {variable: "3"}).worker.slots for variable in variables] == remedy.values
+
+
+def test_service_url_cannot_be_a_list() -> None:
+    rule = rules.http_url()
+    with pytest.raises(ValueError):  # noqa: PT011  # A rule's error has no message.
+        rule.read("http://a:1/run,http://b:1/run")
+    assert rule.read("http://a:1/run?mirrors=http://b,http://c")

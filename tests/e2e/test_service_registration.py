@@ -322,7 +322,12 @@ def test_unreadable_registration_file_is_reported_and_never_overwritten(tmp_path
         assert worker.request("PUT", "/v1/node/services/other", {"url": "http://127.0.0.1:1/"})[0] == 503
         path.chmod(0o600)
         worker.ok("POST", "/v1/node/reload")
-        eventually(lambda: instances(lab.head))
+        eventually(lambda: instances(lab.head) and "cannot be read" not in problems(lab.head))
+
+        worker.stop()
+        path.write_text("")
+        worker.start()
+        eventually(lambda: "cannot be read" in problems(lab.head))
 
 
 def test_scheduler_forwards_registration_to_local_worker(

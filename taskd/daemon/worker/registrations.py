@@ -252,7 +252,8 @@ class Registrations:
     def _load(self) -> None:
         """Read the saved service registrations from disk. A failure is recorded in `_load_error`, not raised."""
         try:
-            self._registered = _decode(read_private(self._path) or "{}")
+            text = read_private(self._path)
+            self._registered = {} if text is None else _decode(text)
         except (ConfigError, msgspec.DecodeError) as error:
             self._load_error = str(error)
         else:
