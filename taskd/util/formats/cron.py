@@ -23,6 +23,7 @@ SHORTCUT_PATTERNS = {
     "@yearly": "0 0 1 1 *",
 }
 _VALUE_COUNTS = {"minutes": 60, "hours": 24, "days": 31, "months": 12, "days of the week": 7}
+_RANGE_TO_SUNDAY = re.compile(r"\b(mon|tue|wed|thu|fri|sat|[1-6])-sun\b", re.IGNORECASE)
 EXAMPLE = "'30 2 * * *' is 02:30 every night: minute, hour, day, month, day of the week"
 
 
@@ -51,6 +52,7 @@ def find_next(pattern: str, zone: str, after_utc: float) -> float:
         reasons = {1: " (put the whole pattern in quotes)", 6: " (there is no field for seconds)"}
         reason = "" if pattern.startswith("@") else reasons.get(len(fields), "")
         raise ValueError(f"{pattern!r} does not have five fields{reason}. Example: {EXAMPLE}")
+    fields[4] = _RANGE_TO_SUNDAY.sub(r"\1-7", fields[4])  # cronsim reads "sun" as 0, which would reverse the range.
     if "*" in fields[1] or "/" in fields[1]:
         fields.insert(0, "0")  # With a field for seconds, cronsim counts elapsed time.
     else:

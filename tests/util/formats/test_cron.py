@@ -73,3 +73,9 @@ def test_invalid_cron_pattern_or_time_zone_is_rejected_with_suggested_fix(patter
     with pytest.raises(ValueError, match=advice):
         find_next(pattern, zone, 0.0)
     assert next_after(pattern, zone, 0.0) is None
+
+
+@pytest.mark.parametrize(("days", "numbers"), [("mon-sun", "*"), ("SAT-SUN", "6,0"), ("tue,5-sun", "2,5,6,0")])
+def test_weekday_range_can_end_on_sunday(days: str, numbers: str) -> None:
+    for after_utc in range(0, 7 * 86400, 86400):
+        assert find_next(f"0 12 * * {days}", "UTC", after_utc) == find_next(f"0 12 * * {numbers}", "UTC", after_utc)
