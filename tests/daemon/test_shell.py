@@ -444,6 +444,7 @@ async def test_metrics_reflect_node_state(head: Shell) -> None:
         "taskd_standbys_in_sync 0.0",
         "taskd_in_sync 1.0",
         "taskd_leader_epoch 1.0",
+        'taskd_tasks{queue="default",state="running"} 0.0',
     } <= lines
     assert any(line.startswith('taskd_queue_oldest_age_seconds{queue="default"}') for line in lines)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
@@ -15,6 +16,7 @@ from prometheus_client.registry import Collector
 from taskd.core.tasks.spec import CANCELLED, EXPIRED, MILLI_PER_UNIT, Outcome, TaskState
 from taskd.daemon.shell import Shell, monotonic
 from taskd.daemon.status.machine_view import gpus_used_externally, used_amounts
+from taskd.errors import StoreError
 from taskd.scheduler.leader.worker_registry import KnownWorker
 from taskd.scheduler.scheduler import Scheduler
 from taskd.scheduler.stats import SECONDS_BOUNDS, Histogram
@@ -102,7 +104,8 @@ class NodeCollector(Collector):
         yield self._durations_by_type(stats.durations)
         yield _histogram("taskd_commit_seconds", "How long commits took.", shell.commit_seconds)
         if shell.store is not None and not shell.store.is_shared:
-            yield GaugeMetricFamily("taskd_store_bytes", "Size of the database.", value=shell.store.size_bytes())
+            with contextlib.suppress(StoreError):  # The other metrics matter most while the disk is failing.
+                yield GaugeMetricFamily("taskd_store_bytes", "Size of the database.", value=shell.store.size_bytes())
         text = "Whether this scheduler is in sync with the leader."
         yield GaugeMetricFamily("taskd_in_sync", text, value=scheduler.is_in_sync)
         if is_leader:
@@ -162,10 +165,11 @@ class NodeCollector(Collector):
 
     def _task_and_worker_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
         tasks = GaugeMetricFamily("taskd_tasks", "Unfinished tasks.", labels=["state", "queue"])
-        yield _with_samples(tasks, scheduler.counts().items())
+        idle_counts = {("queued", "default"): 0, ("running", "default"): 0}  # so that sum() is 0 rather than absent
+        yield _with_samples(tasks, {**idle_counts, **scheduler.counts()}.items())
         age = GaugeMetricFamily("taskd_queue_oldest_age_seconds", "Longest wait of a ready task.", labels=["queue"])
         now_utc = self._shell.utc()
-        oldest_utc = scheduler.task_cache.queue.ready_since_by_queue()
+        oldest_utc = {"default": now_utc, **scheduler.task_cache.queue.ready_since_by_queue()}
         yield _with_samples(age, (((queue,), max(0.0, now_utc - since_utc)) for queue, since_utc in oldest_utc.items()))
         states = Counter(("worker", _worker_state(worker)) for worker in scheduler.registry)
         yield _with_samples(

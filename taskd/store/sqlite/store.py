@@ -390,8 +390,12 @@ class SQLiteStore:
         """Bytes on disk, including the write-ahead log. Raises StoreError."""
         total = 0
         for suffix in ("", "-wal", "-shm"):
-            with contextlib.suppress(FileNotFoundError):
+            try:
                 total += os.stat(f"{self.path}{suffix}").st_size
+            except FileNotFoundError:
+                continue
+            except OSError as error:
+                raise StoreError(f"{self.path}{suffix} cannot be read: {error.strerror}") from error
         return total
 
     def free_bytes(self) -> int:
