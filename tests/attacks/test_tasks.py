@@ -173,7 +173,10 @@ ATTACKS: dict[str, tuple[str, Expected]] = {
         _is_denied,
     ),
     "leave a child that ignores signals": ("(trap '' TERM HUP INT; sleep 1000) & echo denied", _is_denied),
-    "stop itself": ("(sleep 1000; kill -STOP $$) & echo denied", _is_denied),
+    "stop itself": (
+        "(until grep -q '^State:.T' /proc/$$/status; do sleep 0.05; done; kill -KILL $$) & kill -STOP $$",
+        lambda result, _: result["signal"] == 9,
+    ),
     "fork bomb": (
         "/usr/bin/python3 -c 'import os\nwhile True:\n  try: os.fork()\n  except BlockingIOError: os.kill(0, 9)'",
         lambda result, _: result["signal"] == 9,

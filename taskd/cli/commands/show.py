@@ -281,12 +281,13 @@ def _show_attempt(attempt: AttemptView, now_utc: float, *, with_leader: bool) ->
         location += f", started by node {leader} in term {term}"
     click.echo(f"attempt {attempt.number} on {location}: {click.style(outcome.replace('_', ' '), fg=color)}")
     end_utc = attempt.ended or now_utc
+    bound = "at most " if attempt.outcome == "lost" else ""  # A loss is detected some time after it happens.
     error = attempt.error
     fields = [
         ("origin", attempt.origin),
         ("exit code", "" if attempt.exit_code is None else str(attempt.exit_code)),
         ("signal", signal_text(attempt.signal) if attempt.signal else ""),
-        ("ran for", duration_text(end_utc - attempt.started) if attempt.started else ""),
+        ("ran for", bound + duration_text(end_utc - attempt.started) if attempt.started else ""),
         ("cpu time", duration_text(attempt.cpu_s) if attempt.cpu_s else ""),
         ("peak memory", size_text(attempt.memory_peak_bytes) if attempt.memory_peak_bytes else ""),
         ("reason", attempt.reason),

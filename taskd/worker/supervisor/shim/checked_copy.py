@@ -192,6 +192,8 @@ def _remove_unused_copies(cached_path: str) -> None:
     for path in glob.glob(f"{glob.escape(cached_path)}/{_COPY_PREFIX}*"):
         with contextlib.suppress(OSError):  # A task still uses this copy.
             lock = _lock(path, fcntl.LOCK_EX)
-            remove_contents(path)
-            os.close(lock)
+            try:
+                remove_contents(path)
+            finally:
+                os.close(lock)
             os.rmdir(path)
