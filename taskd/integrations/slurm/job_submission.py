@@ -201,13 +201,11 @@ def _soft_limits(names: Iterable[str]) -> dict[str, int]:
     return limits
 
 
-def check_schedulable(
-    transport: Transport, task: Json, command: str, alternative_advice: Callable[[], str] | None = None
-) -> None:
+def check_schedulable(transport: Transport, task: Json, command: str) -> None:
     """Reject a job that no known worker could ever run, and warn if it must wait for an offline worker.
 
-    Also warn if the job uses a GPU-like partition name without requesting a GPU, or cannot access this directory. In
-    the latter case, `alternative_advice` supplies the lines after the warning. Raises InvalidRequest, ApiError.
+    Also warn if the job uses a GPU-like partition name without requesting a GPU, or cannot access this directory.
+    Raises InvalidRequest, ApiError.
     """
     if _GPU_PARTITION.search(task["queue"]) and not (task["gpus"] or task["exclusive"]):
         warn(
@@ -218,10 +216,7 @@ def check_schedulable(
     possible_nodes = [node for node in explanation["nodes"] if node["ever"] is not False]
     never_runs_as_owner = all(node.get("runs_as_owner") is False for node in possible_nodes)
     if possible_nodes and never_runs_as_owner and "cwd" not in task:
-        warn(
-            command,
-            f"{NOT_AS_SUBMITTER_WARNING}\n{alternative_advice()}" if alternative_advice else NOT_AS_SUBMITTER_WARNING,
-        )
+        warn(command, NOT_AS_SUBMITTER_WARNING)
     if explanation["reason"] != "NoMatchingNode":
         return
     if explanation["nodes"] and all(node["ever"] is False for node in explanation["nodes"]):

@@ -39,9 +39,7 @@ def run(arguments: Sequence[str]) -> int:
     task, job = build_job(script, options, os.environ)
     with connect() as transport:
         task = job_submission.add_singleton_dependencies(transport, task, options)
-        job_submission.check_schedulable(
-            transport, task, COMMAND.name, alternative_advice=lambda: _submit_advice(task, options, script, positionals)
-        )
+        job_submission.check_schedulable(transport, task, COMMAND.name)
         if options.get(opt.TEST_ONLY):
             print("sbatch: the job would be accepted")
             return 0
@@ -53,13 +51,6 @@ def run(arguments: Sequence[str]) -> int:
         if options.get(opt.WAIT):
             return _wait_for_exit_code(transport, task_id, number, is_array=opt.ARRAY in options)
     return 0
-
-
-def _submit_advice(task: Json, options: OptionValues, script: JobScript, positionals: Sequence[str]) -> str:
-    """Suggest the equivalent `taskd submit` command for a job that would not see the current directory."""
-    from taskd.integrations.slurm.submit_command import SubmitCommand
-
-    return SubmitCommand(task, options, script.text, positionals, os.environ).advice()
 
 
 def _wait_for_exit_code(transport: Transport, task_id: str, number: int, *, is_array: bool) -> int:
