@@ -99,7 +99,6 @@ ALLOWED: dict[str, tuple[str, ...]] = {
         "taskd.transport",
         "taskd.schema",
         "taskd.store.cluster_name",
-        "taskd.store.obsolete_state",
     ),
     "taskd.install.deploy": (*COMMON, "taskd.config", "taskd.install", "taskd.transport"),
     "taskd.cli": (
@@ -140,7 +139,6 @@ EXCEPTIONS: dict[tuple[str, str], str] = {
     ("taskd.cli", "taskd.daemon.admin.restore"): "`taskd restore` puts a state directory in place, without a daemon",
     ("taskd.cli", "taskd.daemon.admin.migrate"): "`taskd store` moves the tasks of a scheduler, without a daemon",
     ("taskd.cli", "taskd.store.cluster_name"): "`taskd doctor` reports which cluster a state directory belongs to",
-    ("taskd.cli", "taskd.store.obsolete_state"): "`taskd doctor` reports why a daemon rejects its state directory",
     ("taskd.cli", "taskd.transport.tls"): "`taskd key` shows and imports keys, without a daemon",
     ("taskd.cli", "taskd.transport.keyring"): "`taskd key` replaces keys, without a daemon",
     ("taskd.cli", "taskd.discovery"): "`taskd doctor` reports which addresses mDNS would use, without a daemon",

@@ -24,7 +24,7 @@ from taskd.daemon.logs import log
 from taskd.errors import AlreadyRunning, ConfigError
 from taskd.protocol.messages import Role
 from taskd.store import cluster_name
-from taskd.store.obsolete_state import check_state_format
+from taskd.store.migrations import obsolete_format_error
 from taskd.util.formats.values import format_instant, parse_time_utc
 from taskd.util.system import paths
 from taskd.util.system.private_files import save_private, try_lock
@@ -36,13 +36,11 @@ NODE_ID_MAX = (1 << 63) - 1
 class StateDirectory:
     """The locked directories of this process's roles.
 
-    Raises ConfigError if they are unusable, AlreadyRunning if another daemon uses them, and ObsoleteFormat if their
-    state is too old.
+    Raises ConfigError if they are unusable, and AlreadyRunning if another daemon uses them.
     """
 
     def __init__(self, path: Path, roles: Sequence[Role]) -> None:
         """Create the state directory, and lock each role's subdirectory against other daemons. Raises ConfigError."""
-        check_state_format(path)
         self.path = path
         self.roles = tuple(roles)
         self._locks: list[int] = []
@@ -138,7 +136,7 @@ class Identity(Struct, frozen=True, forbid_unknown_fields=True):
     node_id: Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
     first_start: str  # ISO 8601, UTC
     store_id: Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")] = ""
-    format: int = 1  # of the state directory: see obsolete_state.py
+    format: int = 1  # of the state directory
 
 
 def load_or_create_identity(state: StateDirectory, requested_id: int, now_utc: float) -> Identity:
@@ -161,7 +159,10 @@ def load_or_create_identity(state: StateDirectory, requested_id: int, now_utc: f
 
 
 def read_identity(state: StateDirectory, now_utc: float) -> Identity | None:
-    """Return the identity in the state directory, or None if it is new. Raises ConfigError if the file is corrupt."""
+    """Return the identity in the state directory, or None if it is new.
+
+    Raises ConfigError if the file is corrupt, and ObsoleteFormat if the directory is too old.
+    """
     path = state.main / paths.IDENTITY_NAME
     with _as_config_error(path):
         try:
@@ -175,6 +176,8 @@ def read_identity(state: StateDirectory, now_utc: float) -> Identity | None:
         raise ConfigError(
             f"{path} is corrupt ({error}): restore it, or remove it and start once with --node-id and this node's ID"
         ) from None
+    if "format" not in msgspec.json.decode(raw):
+        raise obsolete_format_error(f"the state in {state.path}", "move it aside to start with an empty one")
     return identity
 
 

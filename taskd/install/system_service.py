@@ -48,7 +48,6 @@ from taskd.install.unit_files import (
 )
 from taskd.install.user_service import enabled_roles
 from taskd.store.cluster_name import check_cluster_name
-from taskd.store.obsolete_state import check_state_format
 from taskd.transport.keyring import Keys, load_keys
 from taskd.util.system import paths
 
@@ -74,7 +73,6 @@ class SystemService:
         """Raise the TaskdError that `install` would raise before its first change. The program need not exist yet."""
         self._check_permitted()
         self.daemons.check_unmasked(self._steps, request.roles)
-        check_state_format(self._steps.root / DAEMON_STATE)
         user_directories = self._cluster_to_take_over(request)
         keys = self._select_keys(request, user_directories)
         if request.is_now and "scheduler" in request.roles:
@@ -92,7 +90,6 @@ class SystemService:
                 "use --role scheduler,worker"
             )
         if user_directories is not None:
-            check_state_format(Path(user_directories.state))
             takeover.check_idle(user_directories)
             old, new = (Path(directories.state, "scheduler") for directories in (user_directories, paths.SYSTEM))
             if os.path.isdir(old) and os.path.isdir(new):

@@ -24,7 +24,6 @@ from taskd.install.settings_file import change_settings
 from taskd.install.steps import InstallSteps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
 from taskd.store.cluster_name import check_cluster_name
-from taskd.store.obsolete_state import check_state_format
 from taskd.util.system import paths
 
 MANAGER_TIMEOUT_S = 20.0
@@ -67,7 +66,6 @@ class UserService:
         self._steps.check_systemd()
         cluster = str(request.settings.get("node.cluster", self.config().node.cluster))
         for state in (self._state, Path(self._default_directories.state)):
-            check_state_format(state)
             check_cluster_name(state, cluster)
         key_path = self.key_path()
         if request.keys is not None:

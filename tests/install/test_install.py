@@ -218,16 +218,6 @@ def test_install_does_not_duplicate_system_package_files(image: Path) -> None:
 
 
 @needs_root
-def test_install_aborts_if_state_directory_is_from_earlier_development_build(image: Path) -> None:
-    (image / "var/lib/taskd/worker").mkdir(parents=True)
-    (image / "var/lib/taskd/worker/node.json").write_text('{"node_id": 1, "first_start": "", "store_id": ""}')
-    before = tree(image)
-    output = taskd("install", "--role", "worker", "--root", str(image), "--program", PROGRAM, code=1)
-    assert "earlier development build" in " ".join(output)
-    assert tree(image) == before
-
-
-@needs_root
 @needs_systemd
 def test_install_aborts_if_state_directory_belongs_to_another_cluster(image: Path) -> None:
     (image / "var/lib/taskd/worker").mkdir(parents=True)

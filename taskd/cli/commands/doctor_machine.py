@@ -172,20 +172,15 @@ def _nearest_existing(path: Path) -> Path:
 def _check_state_dir(settings: Config) -> Finding:
     """Check the state directory, and report the first problem.
 
-    It should have a supported format, be writable only by its owner, be on a local disk, and belong to this cluster.
+    It should be writable only by its owner, be on a local disk, and belong to this cluster.
     """
     from taskd.store.cluster_name import ClusterMismatchError, check_cluster_name
-    from taskd.store.obsolete_state import check_state_format
 
     directory = _state_dir(settings)
     if not os.path.exists(directory):
         if not os.access(_nearest_existing(directory), os.X_OK, effective_ids=True):
             return Finding(WARN, "state", f"{directory} is not accessible to this user", SUDO_ADVICE)
         return Finding(OK, "state", f"{directory} will be created on first start")
-    try:
-        check_state_format(directory)
-    except TaskdError as error:
-        return Finding(FAIL, "state", error.problem, error.advice)
     for path in (directory, *(directory / role for role in ("scheduler", "worker"))):
         try:
             mode = path.stat().st_mode

@@ -22,7 +22,7 @@ from taskd.errors import StoreError
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Term
 from taskd.util.system.private_files import sync_directory
 from taskd.util.system.thread_pool import prestarted_thread_pool
-from taskd.worker.journal.records import MAGIC, Ending, RecordReader, pack_record
+from taskd.worker.journal.records import MAGIC, OBSOLETE_MAGIC, Ending, RecordReader, pack_record
 
 # Compact at this size, or at twice the size after the last rewrite, whichever is larger.
 COMPACT_BYTES = 8 << 20
@@ -155,6 +155,9 @@ class Journal:
         except OSError as error:
             raise StoreError(f"{path} cannot be opened: {error.strerror}") from error
         try:
+            if os.pread(fd, len(OBSOLETE_MAGIC), 0) == OBSOLETE_MAGIC:  # It would be truncated as corrupt.
+                os.close(fd)
+                raise StoreError(f"{path} has an older format, which this taskd cannot read: move its directory aside")
             state, valid_bytes, ending = _replay(path)
             corruption = _quarantine_tail(path, valid_bytes) if ending is Ending.CORRUPT else None
             os.ftruncate(fd, valid_bytes)

@@ -13,6 +13,7 @@ from enum import Enum
 from typing import BinaryIO
 
 MAGIC = b"TASKDJ2\n"  # The digit is the format version.
+OBSOLETE_MAGIC = b"TASKDJ1\n"
 
 _HEADER = struct.Struct(">III")  # body length, body CRC-32, CRC-32 of the previous eight bytes
 _LENGTH_AND_CHECKSUM = struct.Struct(">II")
