@@ -16,7 +16,7 @@ ROOT_VARIABLE = "TASKD_PACKAGE_FILES"
 # its indexes, so this is the only way to detect an unrelated package with the same name and version.
 MODULES = "modules.json"
 # Optional. JSON with the paths of project packages to build without isolation, as with a manual
-# `python setup.py install`. Many setup.py files import torch or numpy.
+# `python setup.py develop`. Many setup.py files import torch or numpy.
 NOT_ISOLATED = "not-isolated.json"
 CONDA = "conda.json"  # Optional: a CondaList. PACKAGES then lists only the packages added by pip.
 MICROMAMBA = "micromamba"  # The program that installs CONDA.

@@ -20,7 +20,6 @@ from taskd.client import Client
 from taskd.client.project import package_list
 from taskd.util.system.uv_program import find_uv
 from tests.projects.samples import FLIT, OBSERVER, OWN, Files, script, under_directory
-from tests.support.gate import weekly_except
 from tests.support.notes import SECOND_PYTHON_NOTE
 from tests.support.package_index import (
     Index,
@@ -34,7 +33,7 @@ from tests.support.package_index import (
 )
 
 OBSERVE = ["python", "tools/observe.py", "alpha", "beta", "torch", "kernels", "own"]
-# Python 3.11 bundles a setuptools that still installs eggs. Debian moves the bundled wheels to WHEEL_PKG_DIR.
+# Python 3.11 bundles a setuptools that still writes an .egg-link. Debian moves the bundled wheels to WHEEL_PKG_DIR.
 BUNDLED_WHEELS = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or Path(ensurepip.__file__).with_name("_bundled"))
 OLD_SETUPTOOLS = next(BUNDLED_WHEELS.glob("setuptools-*.whl"), None)
 COMMIT = "git init -q -b main; git add .; git -c user.name=A -c user.email=a@example.org commit -qm a"
@@ -48,11 +47,8 @@ class Readme(NamedTuple):
     command: list[str] = OBSERVE
 
 
-def setup_py(name: str, extra_args: str = "", preamble: str = "") -> str:
-    return (
-        f"{preamble}\nfrom setuptools import setup\nsetup(name='{name}', version='1.0', py_modules=['{name}'], "
-        f"{extra_args})"
-    )
+def setup_py(name: str, extra_args: str) -> str:
+    return f"from setuptools import setup\nsetup(name='{name}', version='1.0', py_modules=['{name}'], {extra_args})"
 
 
 def with_torch(files: Files, then: str = "true") -> Readme:
@@ -91,25 +87,7 @@ TORCH = {
 
 # The index serves different code as alpha 1.0.
 ALPHA = {"setup.py": setup_py("alpha", "zip_safe=False"), "alpha.py": OWN}
-IMPORTS_BETA = ALPHA | {"setup.py": setup_py("alpha", "zip_safe=False", preamble="import beta")}
 IN_SRC = {"setup.py": setup_py("alpha", "zip_safe=False, package_dir={'': 'src'}"), "src/alpha.py": OWN}
-INSTALL = "python setup.py install"
-SETUP_PY: dict[str, tuple[Files, str]] = {
-    "install": ({**ALPHA}, INSTALL),
-    "develop": ({**ALPHA}, "python setup.py develop"),
-    "src": ({**IN_SRC}, INSTALL),
-    "cleaned-up": ({**ALPHA}, f"{INSTALL}; rm -rf build dist *.egg-info"),
-    "imports-a-package": ({**IMPORTS_BETA}, f"pip install beta; {INSTALL}"),
-    "also-declared": ({**under_directory("lib/fork", ALPHA), "requirements.txt": "alpha"}, f"cd lib/fork; {INSTALL}"),
-    "two-copies": (
-        {**under_directory("a", ALPHA | {"alpha.py": "VERSION = 'baseline'"}), **under_directory("b", ALPHA)},
-        f"cd a; {INSTALL}; cd ../b; {INSTALL} --force",
-    ),
-    "also-a-dependency": (
-        {**ALPHA, "requirements.txt": "torch"},
-        f"{INSTALL}; pip install --no-deps torch cublas",
-    ),
-}
 FORK = under_directory("fork", {"pyproject.toml": pyproject("alpha", extra=FLIT), "alpha.py": OWN})
 OTHERS = {
     "fork-of-a-declared-package": Readme({**FORK, "requirements.txt": "alpha==2.0"}, "pip install ./fork", "alpha own"),
@@ -154,10 +132,9 @@ def test_task_has_same_packages_as_user_environment(client: Client, cuda: str, r
     assert _run_as_task(client, readme.command) == (manual_output, [])
 
 
-@pytest.mark.parametrize("is_old", [False, True], ids=["egg-info", "egg"])
-@pytest.mark.parametrize("way", weekly_except(("install", "develop"), SETUP_PY))
-def test_package_installed_by_setup_py_comes_from_project(
-    client: Client, index: Index, cuda: str, way: str, is_old: bool
+@pytest.mark.parametrize("is_old", [False, True], ids=["current-setuptools", "old-setuptools"])
+def test_package_installed_by_setup_py_develop_comes_from_project(
+    client: Client, index: Index, cuda: str, is_old: bool
 ) -> None:
     setuptools = "setuptools"
     if is_old:
@@ -165,10 +142,9 @@ def test_package_installed_by_setup_py_comes_from_project(
             pytest.skip("this Python bundles no setuptools")
         index.wheels[OLD_SETUPTOOLS.name] = OLD_SETUPTOOLS.read_bytes()
         setuptools += f"=={OLD_SETUPTOOLS.name.split('-')[1]}"
-    files, commands = SETUP_PY[way]
-    manual_output = _run_manually(Readme(files, f"uv pip install pip {setuptools}; {commands}", "alpha own"), cuda)
-    egg = f"alpha-1.0-py3.{sys.version_info.minor}.egg/"
-    assert _run_as_task(client) == (manual_output.replace(egg, ""), [])
+    commands = f"uv pip install pip {setuptools}; python setup.py develop"
+    manual_output = _run_manually(Readme({**ALPHA}, commands, "alpha own"), cuda)
+    assert _run_as_task(client) == (manual_output, [])
 
 
 def test_declared_package_missing_from_local_venv_is_added_without_dropping_others(client: Client, cuda: str) -> None:
@@ -179,20 +155,20 @@ def test_declared_package_missing_from_local_venv_is_added_without_dropping_othe
 
 
 @pytest.mark.parametrize(
-    ("commands", "reason", "status"),
+    ("commands", "reason", "is_rejected"),
     [
-        (f"cd ../fork; {INSTALL}", "does not record where yours came from", 125),
-        ("pip install -e ../fork", "yours is from file://", 0),
+        ("cd ../fork; python setup.py install", "reinstall it with pip", True),
+        ("pip install -e ../fork", "yours is from file://", False),
     ],
 )
 def test_warning_about_package_installed_from_outside_project_suggests_working_fix(
-    taskd: Taskd, cuda: str, commands: str, reason: str, status: int
+    taskd: Taskd, cuda: str, commands: str, reason: str, is_rejected: bool
 ) -> None:
     files = {**under_directory("../fork", ALPHA), "requirements.txt": "alpha"}
     _run_manually(Readme(files, f"uv pip install setuptools; {commands}", "", command=["true"]), cuda)
     for _ in range(2):
         result = taskd("run", "--project", "--", *OBSERVE)
-        assert (result.returncode, reason in result.stderr) == (status, True), result.stderr
+        assert (result.returncode != 0, reason in result.stderr) == (is_rejected, True), result.stderr
     manual_output = _run_manually(Readme({}, "cp -r ../fork .; pip install ./fork", "alpha own"), cuda)
     result = taskd("run", "--project", "--", *OBSERVE)
     assert (result.stdout, "index" in result.stderr) == (manual_output, False), result.stderr

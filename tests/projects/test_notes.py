@@ -46,14 +46,14 @@ def test_project_warnings_that_predict_task_failure_are_shown_on_every_run(
     assert (count_due_notes(root), count_due_notes(root)) == (2, 2)
 
 
-def test_warning_about_ignored_pip_config_is_repeated_when_task_fails_with_import_error(
+def test_warning_about_ignored_pip_setting_is_repeated_when_task_fails_with_import_error(
     root: Path, taskd: Taskd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    write_files(root, {"requirements.txt": "", "pip.conf": "[global]\nindex-url = https://mirror.example.org"})
-    monkeypatch.setenv("PIP_CONFIG_FILE", "pip.conf")
+    write_files(root, {"requirements.txt": ""})
+    monkeypatch.setenv("PIP_CONSTRAINT", "constraints.txt")
     for code, count in (("import absent", 1), ("pass", 0), ("1 / 0", 0), ("import absent", 1)):
         stderr = taskd("run", "--project", "--", "python", "-c", code).stderr
-        assert stderr.count("only pip reads that") == count, stderr
+        assert stderr.count("PIP_CONSTRAINT is not used") == count, stderr
 
 
 def test_typical_project_has_no_warnings_after_first_run(

@@ -114,7 +114,7 @@ def test_environment_build_shows_in_explain_and_does_not_count_toward_task_timeo
     write_files(root, {"requirements.txt": "slow"})
     index.is_open_to_workers.clear()
     task = client.submit_command(["sleep", "1000"], timeout=0.2, constraints=["node=worker1"])
-    eventually(lambda: re.fullmatch(r"worker1 installs 1 package: [.0-9]+ s of CPU time", task.explain().text))
+    eventually(lambda: task.explain().text == "worker1 installs 1 package")
     later = client.submit_command(["sleep", "1000"], project=False, timeout=0.3)
     assert (later.outcome().state, task.explain().reason) == ("timed_out", "Setup")
     index.is_open_to_workers.set()

@@ -29,11 +29,6 @@ CASES = {
     "project without requirements file": Case(
         "imports advised", r"list its packages in ([\w.]+)", "echo advised >ADVICE; imports advised"
     ),
-    "a module that is not listed": Case(
-        "echo other >requirements.txt; imports advised",
-        "list its package in",
-        "echo advised >>requirements.txt; imports advised",
-    ),
     "uv run with options": Case(
         LISTED + "run uv run -q python -c 'import advised'", "omit `uv run`", "imports advised"
     ),
@@ -93,20 +88,19 @@ CASES = {
         "mv ../uv.toml ADVICE; imports advised",
     ),
     "pip-only index": Case(
-        LISTED + ONLY_PIP + "run true",
+        ONLY_PIP + "echo elsewhere >requirements.txt; run true",
         "write `(.*)` into requirements.txt",
         ONLY_PIP + r"printf 'elsewhere\nADVICE' >requirements.txt; imports elsewhere",
     ),
     "pip-only index with pyproject.toml": Case(
-        ONLY_PIP + """sed 's/= .]/= ["advised"]/' <<<"$PYPROJECT" >pyproject.toml; run true""",
+        ONLY_PIP + """sed 's/= .]/= ["elsewhere"]/' <<<"$PYPROJECT" >pyproject.toml; run true""",
         r"add it to (\S+) of",
-        ONLY_PIP + r"""printf 'ADVICE\nurl = "%s"' $OTHER_INDEX >>pyproject.toml; """
-        "sed -i s/advised/elsewhere/ pyproject.toml; imports elsewhere",
+        ONLY_PIP + r"""printf 'ADVICE\nurl = "%s"' $OTHER_INDEX >>pyproject.toml; imports elsewhere""",
     ),
     "PIP_FIND_LINKS set": Case(
-        LISTED + "PIP_FIND_LINKS=/wheels run true",
+        "echo elsewhere >requirements.txt; PIP_FIND_LINKS=/wheels run true",
         r"its directory (\S+)",
-        DOWNLOAD + "-d ADVICE advised; PIP_FIND_LINKS=/wheels imports advised",
+        DOWNLOAD + "-i $OTHER_INDEX -d ADVICE elsewhere; PIP_FIND_LINKS=/wheels imports elsewhere",
     ),
     "find-links outside project": Case(
         LISTED + "mkdir ../w; echo --find-links ../w >>requirements.txt; run true",

@@ -13,7 +13,6 @@ import pytest
 from taskd.client.project.choice import WorkerSystems
 from taskd.client.project.discovery import find_project
 from taskd.client.project.environment import ProjectEnvironment, describe_environment
-from taskd.client.project.local_environment import find_environment
 from taskd.client.project.requirements import path_of_url
 from taskd.client.project.uv_commands import downloadable_pythons
 from taskd.errors import InvalidRequest
@@ -212,6 +211,21 @@ def test_inline_script_metadata_overrides_project_packages(root: Path) -> None:
     assert (pins(found), found.pythons) == (["leaf==1.0"], ["3.10", "3.12"])
 
 
+@pytest.mark.parametrize(
+    ("command", "is_script"),
+    [
+        ("python3 tool", True),
+        ("python -u tool", True),
+        ("uv run ./tool", True),
+        ("cat tool", False),
+        ("python -m tool", False),
+    ],
+)
+def test_inline_metadata_is_read_from_script_without_extension(root: Path, command: str, is_script: bool) -> None:
+    write_files(root, {"requirements.txt": "tree", "tool": HEADER})
+    assert find_project(str(root), command.split()).is_script == is_script
+
+
 def test_local_path_dependencies_are_listed_separately_from_pinned_packages(root: Path) -> None:
     sources = "[tool.uv.sources]\ninner = { path = 'libs/inner' }"
     write_files(root, {"pyproject.toml": pyproject("own", "inner", extra=sources), "src/own.py": ""})
@@ -296,12 +310,6 @@ def test_workspace_without_root_project_requires_lock_file(root: Path) -> None:
         ({"environment.yml": "dependencies: [r]"}, {}, "environment.yml is not read. For its packages, first run"),
         ({"Pipfile": ""}, {}, "Pipfile is not read: run `pipenv shell` first"),
         (
-            {"../settings/pip/pip.conf": "[global]\nindex-url = https://ann:secret@pypi.example.org/simple"},
-            {"PIP_CONFIG_FILE": ""},
-            "write `--index-url https://pypi.example.org/simple` into requirements.txt",
-        ),
-        ({}, {"PIP_EXTRA_INDEX_URL": "https://example.org/"}, "https://example.org from PIP_EXTRA_INDEX_URL is not"),
-        (
             {"requirements.txt": "--extra-index-url ${OURS}\nleaf"},
             {"OURS": "INDEX"},
             "does not have: add --secret OURS",
@@ -320,6 +328,16 @@ def test_workspace_without_root_project_requires_lock_file(root: Path) -> None:
             {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/unpublished-1.0.dist-info/METADATA": ""},
             {},
             "not unpublished, which no index has",
+        ),
+        (
+            {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/own_code-1.0-py3.11.egg": ""},
+            {},
+            "not own-code, which no index has",
+        ),
+        (
+            {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/leaf-1.0-py3.11.egg-info/installed-files.txt": ""},
+            {},
+            "gets leaf from an index, but your environment does not record where yours came from",
         ),
         (
             {
@@ -343,6 +361,21 @@ def test_project_setup_that_workers_cannot_reproduce_produces_one_line_warning(
     assert (note in line, "\n" in line, "ann:" in line) == (True, False, False), line
 
 
+def test_pip_only_index_is_not_mentioned_if_local_packages_are_found(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    settings = "[global]\nindex-url = https://ann:secret@pypi.example.org/simple"
+    write_files(root, {"requirements.txt": "leaf", "../settings/pip/pip.conf": settings})
+    monkeypatch.setenv("PIP_CONFIG_FILE", "")
+    assert "only pip reads that" in notes()[-1]
+    write_files(root, {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/leaf-1.0.dist-info/METADATA": ""})
+    assert not any("only pip reads that" in note for note in notes())
+    write_files(root, {f"{SITE}/unpublished-1.0.dist-info/METADATA": ""})
+    line = notes()[-1]
+    assert "write `--index-url https://pypi.example.org/simple` into requirements.txt" in line
+    assert "ann:" not in line
+
+
 def test_venv_outside_project_supplies_versions_only_for_declared_packages(root: Path, monkeypatch) -> None:
     write_files(root, {"requirements.txt": "leaf>=2"})
     venv.create(root / ".venv", symlinks=True)
@@ -356,10 +389,11 @@ def test_venv_outside_project_supplies_versions_only_for_declared_packages(root:
     assert pins(environment()) == ["leaf==1.0", "windows==1.0"]
 
 
-def test_project_installed_by_setup_py_is_recognized(root: Path) -> None:
-    write_files(root, {"setup.py": "", "src/own_code.egg-info/PKG-INFO": "", ".venv/pyvenv.cfg": "version = 3.11.1"})
-    write_files(root / SITE, {"own_code-1.0-py3.11.egg": ""})
-    assert list(find_environment(find_project(str(root), ()), "", ()).directories) == [root]
+@pytest.mark.parametrize("metadata", ["leaf-1.0-py3.11.egg", "leaf-1.0-py3.11.egg-info/PKG-INFO"])
+def test_egg_is_rejected_instead_of_replaced_by_package_from_index(root: Path, metadata: str) -> None:
+    write_files(root, {"requirements.txt": "leaf", ".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/{metadata}": ""})
+    with pytest.raises(InvalidRequest, match="would get leaf from an index"):
+        environment()
 
 
 def test_no_missing_environment_variable_warning_if_variable_is_passed_to_task(

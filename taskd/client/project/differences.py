@@ -16,7 +16,8 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
-from taskd.client.project import eggs
+from packaging.utils import canonicalize_name
+
 from taskd.client.project.conda import environment_file, is_base
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, read_metadata, uv_settings
 from taskd.client.project.indexes import INDEX_OPTIONS, normalize_url
@@ -55,9 +56,7 @@ _IGNORED_BY_UV = ("--pre", "--prefer-binary", "--trusted-host", "--use-feature")
 _BUILD_SETTINGS = ("config-settings", "extra-build-", "no-binary", "no-build", "build-constraint")
 
 
-def initial_notes(
-    project: Project, local: LocalEnvironment, variables: Collection[str], *, uses_index: bool
-) -> list[ProjectNote]:
+def initial_notes(project: Project, local: LocalEnvironment, variables: Collection[str]) -> list[ProjectNote]:
     """Return warnings about local packages and settings that will not reach the worker.
 
     These are the ones known before package resolution. `variables` are the names of the task's environment variables.
@@ -74,8 +73,6 @@ def initial_notes(
     ]
     if project.manifest is not None:
         notes += map(ProjectNote, [*_ignored_option_notes(project.manifest), *_build_setting_notes(project)])
-        if uses_index and project.lock is None and not project.is_script:
-            notes += map(ProjectNote, _pip_index_notes(project, local))
     return notes
 
 
@@ -146,6 +143,12 @@ def package_difference_notes(
         )
 
 
+def has_unavailable_package(local: LocalEnvironment, provided: Collection[str]) -> bool:
+    """Whether one of the user's packages is not `provided` to the task because no index has it."""
+    missing = local.packages.keys() - provided - BASE_PACKAGES - {TASKD_DISTRIBUTION}
+    return local.provides_packages and any(not local.packages[name].url for name in missing)
+
+
 def _missing_by_reason(local: LocalEnvironment, provided: set[str]) -> dict[str, list[str]]:
     """Return the names of the user's packages that are not `provided` to the task, grouped by reason."""
     missing = sorted(local.packages.keys() - provided - BASE_PACKAGES - {TASKD_DISTRIBUTION})
@@ -175,7 +178,9 @@ def uncertain_origin_notes(pins: Iterable[Pin], project: Project, local: LocalEn
     They are repeated on every submission, because the task may silently succeed with the wrong code.
     """
     from_index = [local.packages[pin.name] for pin in pins if pin.version and pin.name in local.packages]
-    built_locally = {project.name, *eggs.find_egg_infos(Path(project.root))} if from_index else set()
+    # Only a build reveals the name in a setup.py. It leaves NAME.egg-info next to the code.
+    builds = (path for pattern in ("*.egg-info", "src/*.egg-info") for path in Path(project.root).glob(pattern))
+    built_locally = {project.name, *(canonicalize_name(path.stem) for path in builds)}
     by_reason: defaultdict[str, list[str]] = defaultdict(list)
     for package in from_index:
         if package.url:
@@ -281,10 +286,10 @@ def _unread_table_notes(pyproject: Path) -> Iterator[ProjectNote]:
     tools = read_metadata(pyproject).get("tool", {})
     for tool, names in _UNREAD_TABLES.items():
         if tables := [name for name in names if tools.get(tool, {}).get(name)]:
-            yield ProjectNote(
-                f"[tool.{tool}.{tables[0]}] is not read: list such packages in [dependency-groups] under `dev`, "
-                "and indexes in [[tool.uv.index]]"
-            )
+            text = f"[tool.{tool}.{tables[0]}] is not read"
+            if tool != "pixi":  # Its packages may come from conda, which uv cannot install.
+                text += ": list such packages in [dependency-groups] under `dev`, and indexes in [[tool.uv.index]]"
+            yield ProjectNote(text)
 
 
 def _conda_name(environment_yml: bytes, project: Project) -> str:
@@ -333,12 +338,14 @@ def _uv_files_outside(project: Project) -> list[Path]:
     return [*ancestors, *uv_config_files(os.environ)]
 
 
-def _pip_index_notes(project: Project, local: LocalEnvironment) -> list[str]:
+def pip_index_notes(project: Project, local: LocalEnvironment) -> list[ProjectNote]:
     """Return a note on the first index that is configured for pip but not for uv, if any.
 
-    Without that index, uv could install an unrelated package of the same name from PyPI.
+    It may have a package that uv did not find.
     """
     assert project.manifest is not None
+    if project.lock is not None or project.is_script:
+        return []
     files = (project.manifest, project.settings_directory / UV_SETTINGS, *_uv_files_outside(project))
     known = [PYPI, *(value for name, value in os.environ.items() if name.startswith("UV_"))]
     known += [str(uv_settings(file)) for file in files]
@@ -351,9 +358,8 @@ def _pip_index_notes(project: Project, local: LocalEnvironment) -> list[str]:
                 advice = f"write `{option} {normalize_url(url)}` into {REQUIREMENTS}"
             else:
                 advice = f"add it to [[tool.uv.index]] of {PYPROJECT}"
-            return [
-                f"{normalize_url(url)} from {source} is not used, because only pip reads that. If you need it, {advice}"
-            ]
+            text = f"{normalize_url(url)} from {source} is not used, because only pip reads that"
+            return [ProjectNote(f"{text}. If you need it, {advice}")]
     return []
 
 

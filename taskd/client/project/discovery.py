@@ -22,6 +22,8 @@ UV_SETTINGS = "uv.toml"
 ENVIRONMENTS = (".venv", "venv", "env")  # conventional names of a project's virtual environment
 SCRIPT_BYTES_MAX = 1 << 20  # Only this much of a script is searched for its header.
 # The metadata block of PEP 723.
+LAUNCHER_WORDS_MAX = 8
+_SCRIPT_LAUNCHER = re.compile(r"\b(?:python[0-9.]*|uv run)(?: -(?![cm]\b)\S+)*\Z")  # with flags such as -u
 _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULTILINE)
 
 
@@ -243,11 +245,13 @@ def _pinned_python(directories: list[Path]) -> str:
 def _find_script(directory: Path, command_args: Sequence[str]) -> Path | None:
     """Return the script that a command runs if it declares inline dependencies (PEP 723), otherwise None.
 
-    The script is the program itself if that is a relative path, or else the first Python file among the arguments.
+    The script is the first file that is the program (as a relative path), directly follows `python` or `uv run`, or
+    ends with `.py`.
     """
     for position, arg in enumerate(command_args):
-        is_relative_program = position == 0 and "/" in arg and not Path(arg).is_absolute()
-        is_script = arg.endswith(".py") or is_relative_program
+        preceding = " ".join(command_args[max(0, position - LAUNCHER_WORDS_MAX) : position])
+        is_run = _SCRIPT_LAUNCHER.search(preceding) if position else "/" in arg
+        is_script = arg.endswith(".py") or (is_run and not Path(arg).is_absolute())
         if is_script and (directory / arg).is_file():
             return directory / arg if _read_script_header(directory / arg) else None
     return None

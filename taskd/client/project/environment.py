@@ -14,14 +14,14 @@ from urllib.parse import quote
 from taskd.client.project import differences, indexes, uv_commands
 from taskd.client.project.choice import NO_CHOICE, EnvironmentChoice, WorkerSystems
 from taskd.client.project.discovery import PYPROJECT, REQUIREMENTS, UV_SETTINGS, Project, uv_settings
-from taskd.client.project.local_environment import LocalEnvironment, activated_path, find_environment
+from taskd.client.project.local_environment import BASE_PACKAGES, LocalEnvironment, activated_path, find_environment
 from taskd.client.project.local_packages import LocalDirectory, local_directories
 from taskd.client.project.notes import ProjectNote
 from taskd.client.project.package_list import pytorch_indexes
 from taskd.client.project.pythons import preferred_python
 from taskd.client.project.requirements import Pin, options_in, with_declared_hashes
 from taskd.client.project.resolution import Resolution, resolve_project, versions_in_other_lists
-from taskd.errors import InvalidRequest
+from taskd.errors import InvalidRequest, short_list
 from taskd.files import environment_archive
 
 WHEELHOUSE = "wheelhouse"
@@ -93,12 +93,13 @@ def describe_environment(
     needs_uv = bool(local.python) or (project.manifest is not None and not local.includes_python)
     if project.manifest is None and local.path is not None:
         project = project._replace(manifest=Path(project.root, REQUIREMENTS))
-    notes = differences.initial_notes(project, local, variables, uses_index=needs_uv and not wheelhouse)
+    notes = differences.initial_notes(project, local, variables)
     if project.manifest is None:
         return None, notes
 
     _reject_pip_target_settings(project)
     options = _option_lines(project, has_wheelhouse=bool(wheelhouse))
+    index_notes = differences.pip_index_notes(project, local) if needs_uv and not wheelhouse else []
     try:
         resolution = (
             resolve_project(project, wheelhouse, workers, local, environment_choice.python)
@@ -109,7 +110,7 @@ def describe_environment(
         # An unresolvable list is as good as none, so use all packages of an environment outside the project.
         full_environment = find_environment(project, activated, workers.architectures, is_list_usable=False)
         if full_environment.provides_packages == local.provides_packages:
-            raise with_notes(error, notes) from None
+            raise with_notes(error, notes + index_notes) from None
         local = full_environment
         resolution = resolve_project(project, wheelhouse, workers, local, environment_choice.python)
 
@@ -119,6 +120,7 @@ def describe_environment(
     if project.manifest.name == REQUIREMENTS and not resolution.resolution_error:
         pins = with_declared_hashes(project.manifest, pins, python)
     needed = [pin for pin in pins if pin.applies(python)]
+    _reject_replaced_eggs(needed, local)
     directories = local_directories(project, all_pins, python, local) if needs_uv else []
     if wheelhouse:
         _require_build_tools(project, directories, resolution, python, wheelhouse)
@@ -146,9 +148,27 @@ def describe_environment(
     downloads = [pin.line for pin in needed if pin.path is None]
     notes += differences.missing_variable_notes("\n".join([*options, *downloads]), variables)
     notes += _notes_on_differences(project, local, resolution, needed, directories)
+    provided = {pin.name for pin in needed} | {directory.name for directory in directories}
+    # Without local packages, no digest would reveal an unrelated package of the same name on PyPI.
+    if not local.packages or resolution.resolution_error or differences.has_unavailable_package(local, provided):
+        notes += index_notes
     if not sends_git and any(directory.needs_repository for directory in directories):
         notes.append(_note_on_missing_git(project))
     return environment, notes
+
+
+def _reject_replaced_eggs(needed: list[Pin], local: LocalEnvironment) -> None:
+    """Raise InvalidRequest if the task would get a package from an index that the user has installed as an egg.
+
+    An egg is often a fork, and has no digests with which a worker could detect that the index has different code.
+    """
+    eggs = {name for name, package in local.packages.items() if package.is_egg} - BASE_PACKAGES
+    if names := [pin.name for pin in needed if pin.version and pin.name in eggs]:
+        raise InvalidRequest(
+            f"the task would get {short_list(names, differences.LISTED_MAX)} from an index, but yours is from "
+            "`python setup.py install` and may be different code: reinstall it with pip, from an index or from a "
+            "directory of the project"
+        )
 
 
 def _require_build_tools(

@@ -16,7 +16,6 @@ from typing import NamedTuple
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion, Version
 
-from taskd.client.project import eggs
 from taskd.client.project.conda import CondaEnvironment, environment_file, is_base
 from taskd.client.project.discovery import ENVIRONMENTS, Project, unresolvable_reason
 from taskd.client.project.indexes import normalize_url
@@ -44,8 +43,11 @@ class InstalledPackage(NamedTuple):
 
     @property
     def is_egg(self) -> bool:
-        """Whether it was installed by `python setup.py install`, which records no origin."""
-        return self.info is not None and self.info.suffix in eggs.SUFFIXES
+        """Whether it was installed by `python setup.py install`, which records neither its origin nor its files."""
+        if self.info is None or self.info.suffix not in (".egg", ".egg-info"):
+            return False
+        # Before version 23.1, pip also wrote an .egg-info for an index's source distribution, but with this file.
+        return not (self.info / "installed-files.txt").is_file()
 
     @property
     def has_record(self) -> bool:
@@ -75,7 +77,7 @@ class InstalledPackage(NamedTuple):
     def largest_modules(self) -> list[str]:
         """Return the digests of its largest Python files, in RECORD format."""
         assert self.info is not None
-        sizes = eggs.module_sizes(self.info) if self.is_egg else _recorded_module_sizes(self.info / "RECORD")
+        sizes = _recorded_module_sizes(self.info / "RECORD")
         return sorted(sizes, key=sizes.__getitem__, reverse=True)[:MODULES_COMPARED]
 
     def requirement(self, directory: Path) -> str:
@@ -115,16 +117,16 @@ class LocalEnvironment(NamedTuple):
     def was_built_without_isolation(self, directory: Path) -> bool:
         """Whether the package in `directory` was built without build isolation, and a worker can do the same.
 
-        An egg or an .egg-link shows that its setup.py ran with the packages of this environment.
+        An .egg-link shows that its setup.py ran with the packages of this environment.
         """
         package = self.directories.get(directory)
         if package is None or package.info is None or not self.provides_packages:
             return False
-        if package.info.suffix == ".egg-link":
-            setuptools = self.packages.get("setuptools")
-            version = setuptools.version if setuptools else self.from_conda.get("setuptools")
-            return Version(version or "0") >= _FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS
-        return package.is_egg
+        if package.info.suffix != ".egg-link":
+            return False
+        setuptools = self.packages.get("setuptools")
+        version = setuptools.version if setuptools else self.from_conda.get("setuptools")
+        return Version(version or "0") >= _FIRST_SETUPTOOLS_WITH_EDITABLE_WHEELS
 
 
 def activated_path() -> str:
@@ -201,7 +203,6 @@ def _read_environment(
     environment = LocalEnvironment(
         path, python, provides_packages, directories={}, packages={}, from_conda={}, conda=conda
     )
-    egg_sources = eggs.EggSources(root)
     latest: dict[str, InstalledPackage] = {}
     for site in _site_directories(path, python, is_conda=conda is not None):
         # An interrupted upgrade leaves the metadata of two versions, and so does `python setup.py install`.
@@ -213,10 +214,7 @@ def _read_environment(
 
     for name, package in latest.items():
         environment.from_conda.pop(name, None)
-        if package.info is not None and package.is_egg:
-            source = egg_sources.find_source(name, package.info)
-        else:
-            source = _directory_in_project(package.url, root, path)
+        source = _directory_in_project(package.url, root, path)
         if source is None:
             environment.packages[name] = _with_clone_origin(package, path)
         elif source in environment.directories:  # A worker builds only one package from a directory.
