@@ -108,6 +108,12 @@ def test_installation_is_self_contained_and_unpacked_atomically(tmp_path: Path) 
     assert output == f"taskd {VERSION}\n"
 
 
+def test_machine_with_old_systemd_is_rejected() -> None:
+    machine = cast("ManagedMachine", SimpleNamespace(facts=SimpleNamespace(system="Linux", systemd=246)))
+    with pytest.raises(MachineFailed, match="systemd 247 or newer"):
+        ManagedMachine.check_compatible(machine, Program())
+
+
 def test_node_add_reads_system_service_settings_as_root(tmp_path: Path) -> None:
     """The invoking user may not have permission to read them."""
     config_path = tmp_path / "taskd.toml"
