@@ -49,9 +49,10 @@ class ProgressLine:
     An origin is a message that describes what an attempt of a --resume task resumed from.
     """
 
-    def __init__(self, ids: list[str], is_quiet: bool) -> None:
+    def __init__(self, ids: list[str], is_quiet: bool, *, shows_origins: bool = True) -> None:
         self._is_terminal = sys.stderr.isatty()
         self._is_quiet = is_quiet
+        self._shows_origins = shows_origins and not is_quiet
         self._has_line = False  # whether the terminal shows a line that will be overwritten
         has_array = any(map(is_array, ids))
         has_several_in_terminal = len(ids) > 1 and self._is_terminal
@@ -94,12 +95,12 @@ class ProgressLine:
     def on_origins(self, task_id: str, lines: Sequence[str]) -> None:
         """Print what a --resume task's attempts resumed from, skipping the messages that were already printed.
 
-        `lines` has one such message per attempt, oldest first.
+        `lines` has one such message per resumed attempt, oldest first.
         """
         last = self._origins.get(task_id, "")
         first_new = lines.index(last) + 1 if last in lines else 0
         for line in lines[first_new:]:
-            if line and not self._is_quiet:
+            if line and self._shows_origins:
                 self._origins[task_id] = line
                 self.clear()
                 warn(f"task {short(task_id)}: {sanitize(line)}")

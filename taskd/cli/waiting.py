@@ -62,6 +62,7 @@ class TaskWaiter:
         run: str = "",
         fetched: FetchedFiles | None = None,
         retried: RetriedFiles | None = None,
+        shows_origins: bool = True,
     ) -> None:
         """`run` is the label shared by a pipeline's tasks. If it is given, each task is reported as it finishes.
 
@@ -76,7 +77,7 @@ class TaskWaiter:
         self._warnings = Counter[str]()
         self._results_with_leftovers: dict[str, Result] = {}
         self._printed_details: set[str] = set()
-        self._progress = ProgressLine(ids, is_quiet)
+        self._progress = ProgressLine(ids, is_quiet, shows_origins=shows_origins)
         session.before_warning = self._progress.clear
         self.results: dict[str, Result] = {}
         self._sweeps: dict[str, TaskDetail] = {}  # finished sweeps, by their ID in `ids`
@@ -228,7 +229,7 @@ class TaskWaiter:
         may_have_leftovers = sweep.type == "command" and self._fetched_files is None
         needs_array_tasks = sweep.state != "succeeded" or reserved_bytes or may_have_leftovers or sweep.resume
         array_tasks = self._read_outcomes(sweep) if needs_array_tasks else []
-        self._print_origins(array_tasks, sweep.sweep or sweep.id)
+        self._print_origins(array_tasks)
         if may_have_leftovers:
             self._results_with_leftovers |= {
                 array_task.id: array_task for array_task in array_tasks if has_leftover_files(array_task)
@@ -253,15 +254,9 @@ class TaskWaiter:
         if "names" in (sweep.array_spec or ()) and not self._run_label:
             self._advice.append(f"the table of results: taskd results {name}")
 
-    def _print_origins(self, array_tasks: Sequence[Result], first_array: str) -> None:
+    def _print_origins(self, array_tasks: Sequence[Result]) -> None:
         """For a --resume sweep: print what each restarted task resumed from."""
-
-        def was_restarted(array_task: Result) -> bool:
-            """Whether this array task has run before. `origins` has one message per attempt."""
-            is_retry = array_task.array != first_array
-            return bool(array_task.origins) if is_retry else len(array_task.origins) > 1
-
-        restarted = [array_task for array_task in array_tasks if was_restarted(array_task)]
+        restarted = [array_task for array_task in array_tasks if array_task.origins]
         for array_task in restarted[:ORIGINS_SHOWN_MAX]:
             self._progress.on_origins(array_task.id, array_task.origins[-1:])
         if len(restarted) > ORIGINS_SHOWN_MAX:

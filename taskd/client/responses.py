@@ -48,7 +48,7 @@ class Result(TaskResult, frozen=True):
         metrics: Only from `Handle.results`, and only for a command without a result: the latest numbers in its output.
             "NaN", "Infinity" and "-Infinity" are strings.
         worker_name: The worker of the last attempt. From `Handle.results`, only while the task is running.
-        origins: With `resume`: one line per attempt, describing what it resumed from.
+        origins: With `resume`: what each attempt resumed from, except those with nothing to resume.
         snapshot: With `resume`, unless the task succeeded: the latest snapshot of its directory, and when it was
             `taken`.
     """
@@ -112,7 +112,7 @@ class Result(TaskResult, frozen=True):
         if self.state == "timed_out":
             return TaskTimedOut(f"{subject} ran longer than its timeout{cause}", self.id, self.reason)
         if self.state == "expired":
-            return TaskExpired(f"{subject} had not started by its deadline{cause}", self.id, self.reason)
+            return TaskExpired(f"{subject} expired{cause}", self.id, self.reason)
         detail = self.error or ErrorView("")
         if detail.type:
             cause = f": {detail.type}: {detail.message}" if detail.message else f": {detail.type}"

@@ -352,7 +352,7 @@ class ArchiveReplicator:
         missing.update((name, remote[name]) for name in only_remote)
         if only_local:
             archives = _archive_count_text(len(only_local))
-            return f"{port.name} is missing {archives}: if this persists, free up space there"
+            return f"{port.name} is missing {archives}"
         if only_remote:
             return f"the leader still has to fetch {_archive_count_text(len(only_remote))} from {port.name}"
         return ""

@@ -396,7 +396,7 @@ class TaskResult(ResponseBody, frozen=True):
     worker_name: str | None = None  # the worker of the last attempt. In `results`, only while the task runs.
     # Only in `results`: what is delaying a running task's command, such as installing packages.
     note: str = ""
-    origins: tuple[str, ...] = ()  # with `resume`: one line per attempt, describing what it resumed from
+    origins: tuple[str, ...] = ()  # with `resume`: what each attempt resumed from, if there was anything
     snapshot: SnapshotFilesView | None = None
 
 

@@ -77,7 +77,7 @@ def test_large_task_starts_once_reserved_worker_is_empty(
     eventually(lambda: len(running_on("worker1")) == len(running_on("worker2")) == 2)
     (big,) = head.submit({"argv": ["true"], "priority": 100, **large})
     reserved, _, text = explain(head, big)["text"].partition(" ")
-    assert text == "is being emptied for it"
+    assert text == "is reserved for it"
     (other,) = {"worker1", "worker2"} - {reserved}
     first, second = running_on(reserved)
     finish(first)

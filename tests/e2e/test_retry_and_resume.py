@@ -183,16 +183,22 @@ def test_submit_wait_reports_which_sweep_tasks_resumed_from_earlier_attempt(
     assert capfd.readouterr().err.count("attempt 2 continues") == 1
 
 
+def test_wait_reports_starting_point_of_retry_once_and_that_of_first_attempt_never(
+    work_dir: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
+    assert taskd(["submit", "--resume", "--wait", "--shell", "test -e state || ! touch state"]) == 1
+    assert "from the beginning" not in capfd.readouterr().err
+    assert taskd(["retry", "last", "--wait"]) == 0
+    assert capfd.readouterr().err.count(" continues ") == 1
+
+
 def test_retry_after_success_starts_from_scratch(work_dir: Path) -> None:
     with Client(resume=True) as client:
         task = client.submit_command("printf x >> log; cat log")
         task.wait()
         again = task.retry()
         again.wait()
-        assert (next(iter(again.results())).origins, again.output()) == (
-            ("attempt 1 starts from the beginning",),
-            b"x",
-        )
+        assert (next(iter(again.results())).origins, again.output()) == ((), b"x")
 
 
 def test_checkpoint_survives_leader_failover(tmp_path: Path) -> None:

@@ -49,7 +49,7 @@ def test_large_task_reserves_one_worker_while_others_stay_full(name: str) -> Non
     (large,) = lab.submit(resources={name: to_milli_units(2)}, priority=100)
     assert (lab.wait_reason(large).reason, lab.wait_reason(large).text) == (
         "Reservation",
-        "node11 is being emptied for it",
+        "node11 is reserved for it",
     )
     finish_one(lab, 11)
     for _ in range(3):
@@ -67,7 +67,7 @@ def test_explain_tells_small_task_that_free_slot_is_reserved_for_larger_task() -
     (small,) = lab.submit()
     lab.run(2 * STALLED_S)
     wait_reason = lab.wait_reason(small)
-    assert wait_reason.text == "it waits for another worker: node11 is being emptied for a larger task"
+    assert wait_reason.text == "it waits for another worker: node11 is reserved for a larger task"
     assert not wait_reason.fits[0].fits
     assert stalled_tasks(lab.leader, lab.utc) == []
 

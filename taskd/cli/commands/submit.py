@@ -433,8 +433,12 @@ def wait_and_print(
     from taskd.cli.waiting import TaskWaiter
 
     run = prepared.run
-    fetched = prepared.start_fetching(is_single=len(ids) == 1 and not is_array(ids[0]))
-    waiting = TaskWaiter(session, ids, is_quiet=quiet, run=run, fetched=fetched, retried=retried)
+    is_single = len(ids) == 1 and not is_array(ids[0])
+    fetched = prepared.start_fetching(is_single=is_single)
+    prints_output = is_single and not (as_json or quiet or has_result)  # Its stderr says what it resumed from.
+    waiting = TaskWaiter(
+        session, ids, is_quiet=quiet, run=run, fetched=fetched, retried=retried, shows_origins=not prints_output
+    )
     try:
         waiting.run()
     except KeyboardInterrupt:
@@ -446,7 +450,7 @@ def wait_and_print(
             prepared.explain_failure(failed[0].reason)
     if as_json:
         waiting.print_json()
-    elif quiet or len(ids) > 1 or is_array(ids[0]):
+    elif quiet or not is_single:
         pass
     elif has_result:
         waiting.print_result()

@@ -93,5 +93,5 @@ def _validate_value(value: str) -> str:
     has_hidden_or_parent = any(component.startswith(".") for component in components)
     has_special_character = re.search(r"[\\:\0]", value) is not None
     if "" in components or has_hidden_or_parent or has_special_character:
-        raise InvalidRequest(f"the value {value!r} cannot be used in --to: use {{#}}, or the value's .stem")
+        raise InvalidRequest(f"the value {value!r} cannot be used in --to: use {{#}}")
     return value

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
+    FRESH_START_TEXT,
     ORIGIN_TEXT_PREFIX,
     SUCCEEDED,
     Attempt,
@@ -309,8 +310,13 @@ def latest_result_files(attempts: Sequence[Attempt]) -> ResultFiles | None:
 
 
 def origin_line(attempt: Attempt) -> str:
-    """Describe what an attempt resumed from, including its number. Empty until its command has started."""
-    return attempt.origin.text.replace(ORIGIN_TEXT_PREFIX, f"attempt {attempt.number}", 1) if attempt.origin else ""
+    """Describe what an attempt resumed from, including its number.
+
+    Empty until its command has started, and if there was nothing to resume from.
+    """
+    if attempt.origin is None or attempt.origin.text == FRESH_START_TEXT:
+        return ""
+    return attempt.origin.text.replace(ORIGIN_TEXT_PREFIX, f"attempt {attempt.number}", 1)
 
 
 def snapshot_output_archive(attempt: Attempt) -> str:

@@ -43,6 +43,8 @@ RESUME_GRACE_S = 60.0  # The default `grace_s` for a `resume` task.
 SERVICE_TIMEOUT_S = 600.0  # The default. Without it, a hung service would hold its calls and their slots forever.
 TERM_DELAY_FRACTION = 0.25  # With `resume`, SIGTERM waits up to this fraction of `grace_s` for a save to finish.
 ORIGIN_TEXT_PREFIX = "this attempt"  # How `AttemptOrigin.text` starts.
+# The whole text if there was nothing to resume from, which is not worth announcing.
+FRESH_START_TEXT = f"{ORIGIN_TEXT_PREFIX} starts from the beginning"
 NOTIFY = "notify"  # The type and queue of notification tasks.
 NOTIFYING_MAX = 2  # The maximum `notify` tasks per worker. They take no slots.
 # How many attempts keep their report in the record; fewer if the reports are large (see size_limits.py). Earlier

@@ -243,7 +243,7 @@ def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
     """Report workers whose slots stay idle because they are reserved for a large task that does not fit yet."""
     for idle in idle_reservations(leader, now_utc):
         slots = "a slot stays" if idle.idle_slots == 1 else f"{idle.idle_slots} slots stay"
-        text = f"{slots} idle while tasks wait, because this worker is being emptied for a task of {idle.owner}"
+        text = f"{slots} idle while tasks wait, because this worker is reserved for a task of {idle.owner}"
         advice = f"wait for the tasks that run there, or cancel them or that task: taskd cancel {id_text(idle.task)}"
         yield idle.node_id, Problem("idle_reservation", text, advice, since_utc=idle.since_utc)
 
@@ -294,10 +294,7 @@ def _overdue_snapshots(leader: Leader) -> Iterator[NodeProblem]:
     }
     for (node_id, owner), task in tasks.items():
         text = f"a task of {owner} with --resume has no recent snapshot, so its work would be lost with this machine"
-        advice = (
-            "free some space if it is low. Otherwise let the program write scratch files to $TMPDIR, or send data with "
-            f"--data. See also: taskd show {id_text(task.id)}"
-        )
+        advice = f"taskd show {id_text(task.id)}"
         detail = leader.lifecycle.snapshot_problem(task)
         yield node_id, Problem("no_snapshot", text, advice, subject=owner, detail=detail, owner=owner)
 

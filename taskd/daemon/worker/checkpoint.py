@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from taskd.api.service import ApiRequest, Caller
 from taskd.core.tasks.arrays import short_id
 from taskd.core.tasks.checkpoints import RECENT_S, dispatch_order, parse_fence_attempt_number, parse_fence_task_id
-from taskd.core.tasks.spec import ORIGIN_TEXT_PREFIX, ResumePlan, TaskSpec
+from taskd.core.tasks.spec import FRESH_START_TEXT, ORIGIN_TEXT_PREFIX, ResumePlan, TaskSpec
 from taskd.daemon.archive_access import ArchiveAccess, OnProgress
 from taskd.daemon.relay.calls import RequestHandler
 from taskd.daemon.relay.outputs import error_from_response
@@ -260,7 +260,7 @@ async def _is_ahead_of_leader(last_use: LastUse, checkpoint: Checkpoint, owner: 
 
 
 def _from_beginning(checkpoint: Checkpoint, reason: str) -> OpenedPlan:
-    return ResumePlan(checkpoint.chain, "beginning", f"{ORIGIN_TEXT_PREFIX} starts from the beginning{reason}"), []
+    return ResumePlan(checkpoint.chain, "beginning", FRESH_START_TEXT + reason), []
 
 
 def _describe_missing_changes(checkpoint: Checkpoint) -> str:

@@ -51,7 +51,7 @@ _RULE_TEXTS = {
     PlacementRule.FAILURES: "has capacity, but receives only probes: several such tasks in a row have failed there",
     PlacementRule.MEMORY: "has a free slot, but too little memory",
     PlacementRule.DELIVERIES: "has capacity, but earlier results of this user are not stored yet",
-    PlacementRule.RESERVATION: "is being emptied for a larger task",
+    PlacementRule.RESERVATION: "is reserved for a larger task",
 }
 
 
@@ -494,7 +494,7 @@ def _explain_rules(
         return WaitReason("Deliveries", _deliveries_text(task.spec.owner, delivering), position, fits=fits)
     if reserved is not None:
         assert task.scheduling_class is not None
-        text = f"{reserved.name} is being emptied for it"
+        text = f"{reserved.name} is reserved for it"
         if fragmented := _fragmentation_text(reserved, task.scheduling_class):
             text += f"; {reserved.name} {fragmented}"
         return WaitReason("Reservation", text, position, fits=fits)
@@ -515,10 +515,10 @@ def _explain_rules(
 def _fits_under_rules(
     fits: tuple[WorkerFit, ...], rule_by_worker: dict[KnownWorker, PlacementRule], reserved: KnownWorker | None
 ) -> tuple[WorkerFit, ...]:
-    """Mark workers as not fitting if a placement rule excludes them or they are being emptied for the task."""
+    """Mark workers as not fitting if a placement rule excludes them or they are reserved for the task."""
     texts = {worker.node_id: _RULE_TEXTS[rule] for worker, rule in rule_by_worker.items()}
     if reserved is not None:
-        texts[reserved.node_id] = "is being emptied for it"
+        texts[reserved.node_id] = "is reserved for it"
     return tuple(replace(fit, fits=False, reason=texts[fit.node_id]) if fit.node_id in texts else fit for fit in fits)
 
 

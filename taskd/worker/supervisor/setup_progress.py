@@ -59,15 +59,9 @@ class SetupProgress:
             self._last_measurement = measured
             self._activity += 1
         text = step.text
-        if step.activity == "tool":
-            text += f": {_tool_cpu_s(self._shim_pid):.1f} s of CPU time"
-        elif self.unpacked_bytes:
+        if self.unpacked_bytes:
             text += f": {format_size(self.unpacked_bytes)}"
         return AttemptProgress(None, text, step.phase, self._activity).bounded()
-
-
-def _tool_cpu_s(shim_pid: int) -> float:
-    return sum(map(process_tree.cpu_s, process_tree.descendants(shim_pid)))
 
 
 def _tool_work(shim_pid: int) -> float:
@@ -75,8 +69,10 @@ def _tool_work(shim_pid: int) -> float:
 
     Bytes written count as well as CPU time, because a slow download uses hardly any CPU.
     """
-    written_bytes = sum(map(process_tree.written_bytes, process_tree.descendants(shim_pid)))
-    return _tool_cpu_s(shim_pid) / TOOL_CPU_S_MIN + written_bytes / TOOL_WRITTEN_BYTES_MIN
+    pids = list(process_tree.descendants(shim_pid))
+    cpu_s = sum(map(process_tree.cpu_s, pids))
+    written_bytes = sum(map(process_tree.written_bytes, pids))
+    return cpu_s / TOOL_CPU_S_MIN + written_bytes / TOOL_WRITTEN_BYTES_MIN
 
 
 def _disk_work(shim_pid: int) -> float:

@@ -219,7 +219,7 @@ class PythonEnvironment:
         if cpu_s > SLOW_BUILD_CPU_S:
             paths = shlex.join(package.path or "." for package in installed)
             self._host.warn(
-                f"each attempt builds {paths} again, which took {cpu_s:.0f} s of CPU time. To build it once, "
+                f"each attempt builds {paths} again. To build it once, "
                 "make a wheel with `uv build --wheel`, and depend on that file"
             )
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import SnapshotId
-from taskd.core.tasks.spec import ErrorInfo, Outcome, error_info
+from taskd.core.tasks.spec import FRESH_START_TEXT, ErrorInfo, Outcome, error_info
 from taskd.errors import TaskdError, describe
 from taskd.files.leftover_files import KnownFiles
 from taskd.files.staging import Staging
@@ -187,6 +187,7 @@ class AttemptSnapshots:
         """Report what this attempt resumes from, to the supervisor and to the user on stderr."""
         self._snapshot_status = SnapshotStatus(resumed.describe_origin())
         self._supervisor.send(shim_msg.SnapshotStatusChanged(self._snapshot_status))
-        self._output.write_notice(self._snapshot_status.origin.text)
+        if self._snapshot_status.origin.text != FRESH_START_TEXT:
+            self._output.write_notice(self._snapshot_status.origin.text)
         if warning := resumed.moved_warning():
             self._warnings.add(warning)
