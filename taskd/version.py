@@ -1,3 +1,3 @@
 """The version of the program, in one place."""
 
-VERSION = "0.11.0"
+VERSION = "0.12.0"

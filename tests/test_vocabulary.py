@@ -49,8 +49,7 @@ FROZEN_NAMES = {
 DIRECTORIES = ("bench", "clients", "config", "docs", "examples", "packaging", "taskd", "tests")
 SUFFIXES = {".css", ".js", ".md", ".mjs", ".php", ".py", ".service", ".sh", ".sql", ".toml", ".yml"}
 THIRD_PARTY_DIRECTORIES = {"lib", "node_modules", "vendor"}
-# The changelog lists renamed terms.
-EXEMPT_FILES = {Path(__file__), ROOT / "CHANGELOG.md"}
+EXEMPT_FILES = {Path(__file__)}
 
 _RETIRED_TERM = re.compile(rf"\b(?:{'|'.join(RETIRED)})\b")
 _FROZEN_NAME = re.compile(rf"\b(?:{'|'.join(FROZEN_NAMES)})\b")

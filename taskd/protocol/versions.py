@@ -21,7 +21,7 @@ class VersionRefusal(Struct, array_like=True, frozen=True, tag="refusal"):
 
     Attributes:
         protocol: The sender's version of the protocol.
-        release: The sender's version of taskd, such as "0.11.0".
+        release: The sender's version of taskd, such as "0.12.0".
         is_leader: The sender is the leader, or its claim is in progress.
         may_lead: The sender is a scheduler, and is not stopping.
     """

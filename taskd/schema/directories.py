@@ -75,7 +75,6 @@ class PackedFiles(ResponseBody, frozen=True):
     warnings: list[str]  # about files that match, but cannot be packed
     data: builtins.bytes | None = None
     stream: str | None = None
-    sent: list[str] = []  # Deprecated, and always empty.
 
 
 class DirectoryView(ResponseBody, frozen=True):
