@@ -233,9 +233,10 @@ class Start(Effect, frozen=True):
 
 
 class Terminate(Effect, frozen=True):
-    """Stop an attempt gracefully: send SIGTERM to its whole group."""
+    """Stop an attempt gracefully: send SIGTERM to its whole group. Kill follows after `grace_s`."""
 
     key: AttemptKey
+    grace_s: float
 
 
 class Kill(Effect, frozen=True):

@@ -154,7 +154,7 @@ class Shell:
         runner = self.runner
         if runner is not None and self.journal is not None:
             handlers[fx.Start] = lambda effect: runner.start(effect.attempts)
-            handlers[fx.Terminate] = lambda effect: runner.terminate(effect.key)
+            handlers[fx.Terminate] = lambda effect: runner.terminate(effect.key, effect.grace_s)
             handlers[fx.Kill] = lambda effect: runner.kill(effect.key)
             handlers[fx.AbortDelivery] = runner.end_delivery
             handlers[fx.SendSignal] = runner.send_signal

@@ -94,7 +94,7 @@ def test_task_of_reconnected_worker_is_terminated_if_cancelled_or_over_concurren
     simulation.submit(priority=1, **options)
     simulation.add(12, "worker")
     reconnect_worker(simulation)
-    assert simulation.hosts[11].signals == [fx.Terminate(simulation.record(task).attempts[0].key(task))]
+    assert simulation.hosts[11].signals == [fx.Terminate(simulation.record(task).attempts[0].key(task), 5.0)]
     assert ("filled its limit" in simulation.record(task).attempts[0].reason) == (why != "cancelled")
 
 

@@ -38,7 +38,7 @@ def test_requeue_consumes_no_retry_and_is_idempotent(simulation: CoreSimulation)
     simulation.exit_task(task, Outcome.SIGNAL)
     assert simulation.request(lambda call: ev.RequeueRequested(call, [key])) == []
     assert [attempt.outcome for attempt in simulation.record(task).attempts] == [Outcome.PREEMPTED, None]
-    assert simulation.hosts[11].signals == [fx.Terminate(key)]
+    assert simulation.hosts[11].signals == [fx.Terminate(key, 5.0)]
 
 
 def test_short_handler_tasks_and_exclusive_task_never_run_together() -> None:

@@ -153,10 +153,13 @@ class Runner:
         """Recall calls that are still queued in handler processes. Other attempts are ignored."""
         self._handlers.recall(set(effect.keys))
 
-    def terminate(self, key: AttemptKey) -> None:
-        """Stop an attempt gracefully. Unknown attempts are ignored."""
+    def terminate(self, key: AttemptKey, grace_s: float) -> None:
+        """Stop an attempt gracefully, `grace_s` before it is killed. Unknown attempts are ignored."""
         for runner in self._runners:  # Broadcasting is cheaper than tracking the runner of each attempt.
-            runner.terminate(key)
+            if runner is self._handlers:
+                self._handlers.terminate(key, grace_s)
+            else:
+                runner.terminate(key)
 
     def kill(self, key: AttemptKey) -> None:
         """Kill an attempt. An unknown attempt is ignored."""

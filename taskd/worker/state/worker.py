@@ -464,7 +464,7 @@ class Worker:
         if grace_s:
             grace_s += self._running[key].spec.term_delay_s
         if kill_at is None:
-            self._effects.append(Terminate(key))
+            self._effects.append(Terminate(key, grace_s))
             self._running[key].terminated_at = min(self._running[key].terminated_at, now)
         if kill_at is None or kill_at > now + grace_s:
             self._attempt_deadlines.set(("grace", key), now + grace_s)

@@ -63,10 +63,9 @@ async def test_leftover_process_is_killed_when_call_finishes(harness: HandlerHar
 
 async def terminate_started_program(harness: HandlerHarness, type: str, directory: Path, grace_s: float) -> set[str]:
     """Terminate a call once its program has started, and return the files that they wrote."""
-    launch = harness.launch_request(type, directory=str(directory))
-    (key,) = harness.start_all(replace(launch, spec=replace(launch.spec, grace_s=grace_s)))
+    key = harness.start(type, directory=str(directory))
     await until((directory / "started").exists)
-    harness.pool.terminate(key)
+    harness.pool.terminate(key, grace_s)
     assert (await harness.wait_finished(key)).outcome is not Outcome.OK
     return set(os.listdir(directory))
 

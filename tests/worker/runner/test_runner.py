@@ -36,7 +36,7 @@ class RecordingRunner:
     def start(self, requests: list[LaunchRequest]) -> None:
         self.call_log.append(f"{self.name} start {' '.join(launch.spec.type for launch in requests)}")
 
-    def terminate(self, key: AttemptKey) -> None:
+    def terminate(self, key: AttemptKey, grace_s: float = 0.0) -> None:
         self.call_log.append(f"{self.name} terminate")
 
     def kill(self, key: AttemptKey) -> None:
@@ -66,7 +66,7 @@ async def test_each_task_type_goes_to_its_runner(tmp_path: Path) -> None:
     ]
     launches.append(LaunchRequest(new_key(), TaskSpec("command", after=(Condition(bytes(16)),))))
     runner.start(launches)
-    runner.terminate(launches[0].key)
+    runner.terminate(launches[0].key, 5.0)
     runner.kill(launches[0].key)
     await runner.close()
     assert call_log == [

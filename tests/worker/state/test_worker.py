@@ -138,7 +138,7 @@ def test_worker_ignores_commands_unless_from_current_leader_and_term(
     is_obeyed = (sender, term) == (1, TERM)
     assert launched(driver.settle()) == ([key] if is_obeyed else [])
     driver.worker.on_cancel(sender, msg.Cancel(term, (key,)), NOW)
-    assert select(fx.Terminate, driver.settle()) == ([fx.Terminate(key)] if is_obeyed else [])
+    assert select(fx.Terminate, driver.settle()) == ([fx.Terminate(key, 5.0)] if is_obeyed else [])
     driver.worker.on_recall(sender, msg.Recall(term, (key,)), NOW)
     assert driver.settle() == []
 
@@ -426,7 +426,7 @@ def test_task_timeout_counts_from_actual_start_not_from_when_start_is_reported(d
     driver.worker.on_ticked(ev.Ticked(), NOW + 7.9)
     assert driver.worker.next_deadline() == NOW + 8.0
     driver.worker.on_ticked(ev.Ticked(), NOW + 8.0)
-    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(key)]
+    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(key, 3.0)]
     driver.worker.on_ticked(ev.Ticked(), NOW + 11.0)
     assert select(fx.Kill, driver.settle()) == [fx.Kill(key)]
     assert finished(driver.progress(ended={key: Outcome.SIGNAL}, now=NOW + 11.0)) == {key: Outcome.TIMEOUT}
@@ -496,7 +496,7 @@ def test_duplicate_cancel_neither_signals_again_nor_extends_grace(driver: Worker
     (key,) = driver.keys()
     driver.run(key, grace_s=5.0)
     driver.worker.on_cancel(1, msg.Cancel(TERM, (key,)), NOW)
-    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(key)]
+    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(key, 5.0)]
     driver.worker.on_cancel(1, msg.Cancel(TERM, (key,)), NOW + 4.0)
     assert driver.settle() == []
     assert driver.worker.next_deadline() == NOW + 5.0
@@ -607,7 +607,7 @@ def test_worker_restart_keeps_commands_running_and_requeues_other_tasks() -> Non
     )
     assert not driver.worker.has_stopped
     driver.worker.on_ticked(ev.Ticked(), NOW + 30.0)
-    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(call)]
+    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(call, INTERRUPT_GRACE_S)]
     driver.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPT_GRACE_S)
     assert select(fx.Kill, driver.settle()) == [fx.Kill(call)]
     assert finished(driver.progress(ended={call: Outcome.SIGNAL})) == {call: Outcome.PREEMPTED}
@@ -629,7 +629,7 @@ def test_stop_overrides_restart_in_progress(driver: WorkerDriver) -> None:
     driver.worker.on_stop_requested(ev.StopRequested(5.0, keeps_tasks=True), NOW)
     driver.settle()
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
-    assert fx.Terminate(command) in driver.settle()
+    assert fx.Terminate(command, 5.0) in driver.settle()
     driver.worker.on_stop_requested(ev.StopRequested(5.0, keeps_tasks=True), NOW)
     assert not driver.worker.has_stopped
 
@@ -647,7 +647,7 @@ def test_stop_terminates_running_attempts_and_requeues_waiting_ones(driver: Work
     driver.run(*running, waiting, grace_s=600.0)
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     effects = driver.settle()
-    assert select(fx.Terminate, effects) == [fx.Terminate(key) for key in running]
+    assert select(fx.Terminate, effects) == [fx.Terminate(key, 5.0) for key in running]
     assert finished(effects) == {waiting: Outcome.PREEMPTED}
     assert finished(driver.run(*driver.keys())) != {}, "late assignments must be rejected"
     driver.worker.on_ticked(ev.Ticked(), NOW + 5.0)
@@ -675,7 +675,7 @@ def test_worker_shutdown_lets_http_and_python_calls_finish_within_grace_period(t
     assert select(fx.Terminate, driver.settle()) == []
     assert driver.worker.next_deadline() == NOW + 30.0
     driver.worker.on_ticked(ev.Ticked(), NOW + 30.0)
-    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(endless)]
+    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(endless, INTERRUPT_GRACE_S)]
     driver.worker.on_ticked(ev.Ticked(), NOW + 30.0 + INTERRUPT_GRACE_S)
     assert select(fx.Kill, driver.settle()) == [fx.Kill(endless)]
     assert not driver.worker.has_stopped
@@ -688,9 +688,9 @@ def test_forced_worker_shutdown_skips_grace_period() -> None:
     driver.run(command)
     driver.run(call, type="http")
     driver.worker.on_stop_requested(ev.StopRequested(30.0), NOW)
-    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(command)]
+    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(command, 30.0)]
     driver.worker.on_stop_forced(ev.StopForced("the machine was shut down"), NOW)
-    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(call)]
+    assert select(fx.Terminate, driver.settle()) == [fx.Terminate(call, INTERRUPT_GRACE_S)]
     driver.worker.on_ticked(ev.Ticked(), NOW + INTERRUPT_GRACE_S)
     effects = driver.settle()
     assert select(fx.Kill, effects) == [fx.Kill(call)]
@@ -758,9 +758,9 @@ def test_wall_clock_change_does_not_trigger_early_timeout() -> None:
     driver.worker.utc = lambda now: now + 3600
     driver.progress(started=[key], now=NOW)
     driver.worker.on_ticked(ev.Ticked(), NOW + 599)
-    assert fx.Terminate(key) not in driver.settle(NOW + 599)
+    assert not select(fx.Terminate, driver.settle(NOW + 599))
     driver.worker.on_ticked(ev.Ticked(), NOW + 601)
-    assert fx.Terminate(key) in driver.settle(NOW + 601)
+    assert fx.Terminate(key, 5.0) in driver.settle(NOW + 601)
 
 
 def test_worker_restarted_while_paused_with_running_attempts_regains_slots_on_resume() -> None:

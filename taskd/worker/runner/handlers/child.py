@@ -201,7 +201,7 @@ class Child:
         self._returnable_up_to = self._last_sent_number
         self._send_control(RecallCalls(self._last_sent_number))
 
-    def terminate(self, number: int) -> None:
+    def terminate(self, number: int, grace_s: float = 0.0) -> None:
         """Ask the handler process to stop the call with this sequence number, or hand it back if not yet started.
 
         The time of the first request is recorded for `has_ignored_terminate`.
@@ -214,7 +214,7 @@ class Child:
                 if other in self.outstanding
             }
             self._terminate_requested_at[number] = time.monotonic()
-        self._send_control(Terminate(number, self.outstanding[number].spec.grace_s))
+        self._send_control(Terminate(number, grace_s))
 
     def has_ignored_terminate(self, number: int, for_s: float) -> bool:
         """Whether the process has ignored `terminate` for `for_s` seconds despite not being busy with a call."""

@@ -337,15 +337,15 @@ class HandlerPool:
                 self._requeue(request)
         self._waiting_calls = [request for request in self._waiting_calls if request.key not in keys]
 
-    def terminate(self, key: AttemptKey) -> None:
-        """Interrupt a call. A queued call is dropped."""
-        self._interrupt(key, force=False)
+    def terminate(self, key: AttemptKey, grace_s: float = 0.0) -> None:
+        """Interrupt a call, once its child processes have exited or `grace_s` is nearly over. Drops a queued call."""
+        self._interrupt(key, force=False, grace_s=grace_s)
 
     def kill(self, key: AttemptKey) -> None:
         """Kill the process of a call, with its descendants. A queued call is dropped."""
         self._interrupt(key, force=True)
 
-    def _interrupt(self, key: AttemptKey, *, force: bool) -> None:
+    def _interrupt(self, key: AttemptKey, *, force: bool, grace_s: float = 0.0) -> None:
         """Stop a call wherever it is: in a shared process, in a regular one, or still waiting for a process.
 
         `force` kills a regular process only if it is running this call or ignores the request to drop it.
@@ -360,7 +360,7 @@ class HandlerPool:
                     ):
                         child.kill(number)
                     else:  # The call may start before this message arrives, so `_monitor_calls` retries.
-                        child.terminate(number)
+                        child.terminate(number, grace_s)
                     return
         for request in self._waiting_calls:
             if request.key == key:
