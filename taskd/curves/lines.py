@@ -57,7 +57,7 @@ _SCORES = _COMMON_METRICS | {
     "psnr",
     "iou",
 }
-_DIMENSIONLESS = _SCORES - {"error", "mse", "rmse", "mae"}  # In "loss: 0.3 improved", the word is not a unit.
+_DIMENSIONLESS = _SCORES - {"error", "mse", "rmse", "mae"}  # In "loss: 0.3 hours left: 4", hours is no unit.
 _QUALIFIERS = frozenset({"best", "final", "mean", "std", "min", "max"})  # "best acc=0.9" is not a point of "acc".
 _PREPOSITIONS = frozenset({"of", "on", "for", "in", "at", "over", "after", "with"})
 _LOG_LEVELS = frozenset({"DEBUG", "INFO", "WARNING"})
@@ -81,7 +81,7 @@ _NUMBER_IN_TEXT = re.compile(
 # -- The text after a number -------------------------------------------------------------------------------------------
 
 # Durations become seconds and sizes become bytes, so that "900ms" is less than "1.2s".
-_UNIT_FACTORS: dict[str, float] = {
+_DURATION_FACTORS: dict[str, float] = {
     "ns": 1e-9,
     **dict.fromkeys(("us", "\N{MICRO SIGN}s", "\N{GREEK SMALL LETTER MU}s", "microseconds"), 1e-6),
     **dict.fromkeys(("ms", "msec", "milliseconds"), 1e-3),
@@ -89,21 +89,27 @@ _UNIT_FACTORS: dict[str, float] = {
     **dict.fromkeys(("min", "mins", "minute", "minutes"), 60),
     **dict.fromkeys(("h", "hour", "hours"), 3600),
     **dict.fromkeys(("day", "days"), 86400),
+}
+_SIZE_FACTORS: dict[str, float] = {
     "bytes": 1,
     **{
         unit: parse_size_bytes(f"1{unit}") for unit in ("kB", "KB", "MB", "GB", "TB", "kiB", "KiB", "MiB", "GiB", "TiB")
     },
 }
+_UNIT_FACTORS = _DURATION_FACTORS | _SIZE_FACTORS
 _ANY_UNIT = "|".join(_UNIT_FACTORS)
-# The units that a name can state, as in "time_ms". In a name, "min" and "h" usually mean minimum and height.
-_NAMED_UNIT_FACTORS = {unit.lower(): factor for unit, factor in _UNIT_FACTORS.items() if unit not in ("min", "h")}
+_AMBIGUOUS_IN_NAMES = ("min", "h")  # usually minimum and height
+# Units that are not converted. Any other word after a number is prose, as in "dice: 0.8 saved".
+_OTHER_UNIT = re.compile(
+    r"[nu\N{MICRO SIGN}mckKMGTP]?i?(?:B|b|bits?|bps|Hz|m|g|W|Wh|J|V|Pa|eV|FLOPs?|FLOPS)"
+    r"|[kKMG]|(?:week|month|year|mile)s?|thousand|million|billion"
+)
 # A word after a number, which may be its unit: "ms", "Gbit/s". The "x" of a factor is not a unit, nor is "ms-ssim".
 _UNIT = re.compile(r"(?!x) ?(?P<word>(?P<unit>[^\W\d]\w*+)(?:/(?P<per>\w++))?+)(?!-)")
 # The name of the next number follows: "MB/s=120", "h (m): 4", "min(x)", "ms/batch 12".
 _NEXT_NAME = re.compile(rf" {_WORD}(?:\s*=|[(\[]| {_NUMBER}|(?: \(\w+\))?\s*:)")
 # The next word is either a unit or the start of the next name: "hours left: 4", "min loss 0.2".
 _UNIT_OR_NAME = re.compile(rf"(?: {_WORD}){{2,{_NAME_WORDS}}}(?: \(\w+\))?\s*:| (?:min|h)[ /]+[-+.\w]")
-_END_OF_FIELD = re.compile(rf"\.?\s*(?:\Z|[-,;|()\[\]])|\s\s|\t| {_WORD}\s*=")
 # The number is only the start of a longer token.
 _CONTINUED = re.compile(
     r"[-:.][0-9]"  # a date, a time, a version or a file location
@@ -280,29 +286,32 @@ def _is_value(label: _Label, number: str, after: str) -> bool:
 def _apply_unit(name: str, number: str, rest: str) -> tuple[str, str]:
     """Return a metric's name and value such that values with different units never share a name unconverted.
 
-    `rest` is the text after the number. Durations and sizes are converted. Any other unit becomes part of the name, as
-    in "speed (Gbit/s)", and so does a unit that might instead start the next name.
+    `rest` is the text after the number. Durations become seconds and sizes bytes, unless the name mentions a unit, as
+    in "time_ms". Otherwise the unit is appended to the name, as in "speed (Gbit/s)", if it is not there already.
     """
     match = _UNIT.match(rest)
     if match is None or _NEXT_NAME.match(rest):
         return name, number
-    is_known = match["unit"] in _UNIT_FACTORS
+    unit = match["unit"]
     has_base_denominator = _UNIT_FACTORS.get(match["per"], 1) == 1  # "MB/s" and "ms/step", but not "MB/min"
-    if is_known and has_base_denominator and not _UNIT_OR_NAME.match(rest):
-        return name, _convert(name, number, match["unit"])
-    is_unit = is_known or match["per"] or _END_OF_FIELD.match(rest, match.end())
+    if unit in _UNIT_FACTORS and has_base_denominator and not _UNIT_OR_NAME.match(rest):
+        named_factors = _named_factors(name, _DURATION_FACTORS if unit in _DURATION_FACTORS else _SIZE_FACTORS)
+        if named_factors <= {1}:
+            value = float(number.replace(",", "")) * _UNIT_FACTORS[unit]
+            return name, f"{value:.15g}"  # without the rounding error of the product
+        if named_factors == {_UNIT_FACTORS[unit]}:
+            return name, number
+    is_unit = unit in _UNIT_FACTORS or match["per"] or _OTHER_UNIT.fullmatch(unit)
     is_dimensionless = not _DIMENSIONLESS.isdisjoint(_SCORE_DELIMITER.split(name.lower()))
-    if not is_unit or is_dimensionless or match["word"].lower() in _SPLITS | _QUALIFIERS:
+    if not is_unit or is_dimensionless:
         return name, number
     return f"{name} ({match['word']})"[-METRIC_NAME_CHARS_MAX:], number
 
 
-def _convert(name: str, number: str, unit: str) -> str:
-    """Convert a duration or size to the unit that its name states, or else to seconds or bytes."""
-    named_units = [word for word in _LETTERS.findall(name.lower()) if word in _NAMED_UNIT_FACTORS]
-    target_factor = _NAMED_UNIT_FACTORS[named_units[0]] if named_units else 1
-    value = float(number.replace(",", "")) * _UNIT_FACTORS[unit] / target_factor
-    return f"{value:.15g}"  # without the rounding error of the product
+def _named_factors(name: str, factors: dict[str, float]) -> set[float]:
+    """Return the factors of those units in `factors` that a metric's name mentions."""
+    words = set(_LETTERS.findall(name.lower())).difference(_AMBIGUOUS_IN_NAMES)
+    return {factor for unit, factor in factors.items() if unit.lower() in words}
 
 
 def _parse_percentage(count: str, rest: str) -> str:
