@@ -368,7 +368,9 @@ def test_pip_only_index_is_not_mentioned_if_local_packages_are_found(
     write_files(root, {"requirements.txt": "leaf", "../settings/pip/pip.conf": settings})
     monkeypatch.setenv("PIP_CONFIG_FILE", "")
     assert "only pip reads that" in notes()[-1]
-    write_files(root, {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/leaf-1.0.dist-info/METADATA": ""})
+    write_files(root, {".venv/pyvenv.cfg": "version = 3.11.1", f"{SITE}/pip-23.2.dist-info/METADATA": ""})
+    assert "only pip reads that" in notes()[-1]
+    write_files(root, {f"{SITE}/leaf-1.0.dist-info/METADATA": ""})
     assert not any("only pip reads that" in note for note in notes())
     write_files(root, {f"{SITE}/unpublished-1.0.dist-info/METADATA": ""})
     line = notes()[-1]

@@ -21,9 +21,9 @@ REQUIREMENTS = "requirements.txt"
 UV_SETTINGS = "uv.toml"
 ENVIRONMENTS = (".venv", "venv", "env")  # conventional names of a project's virtual environment
 SCRIPT_BYTES_MAX = 1 << 20  # Only this much of a script is searched for its header.
-# The metadata block of PEP 723.
 LAUNCHER_WORDS_MAX = 8
 _SCRIPT_LAUNCHER = re.compile(r"\b(?:python[0-9.]*|uv run)(?: -(?![cm]\b)\S+)*\Z")  # with flags such as -u
+# The metadata block of PEP 723.
 _SCRIPT_HEADER = re.compile(r"^# /// script\n((?:#(?: .*)?\n)+?)# ///$", re.MULTILINE)
 
 

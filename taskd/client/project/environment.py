@@ -149,8 +149,9 @@ def describe_environment(
     notes += differences.missing_variable_notes("\n".join([*options, *downloads]), variables)
     notes += _notes_on_differences(project, local, resolution, needed, directories)
     provided = {pin.name for pin in needed} | {directory.name for directory in directories}
-    # Without local packages, no digest would reveal an unrelated package of the same name on PyPI.
-    if not local.packages or resolution.resolution_error or differences.has_unavailable_package(local, provided):
+    # Without a local copy, no digest would reveal an unrelated package of the same name on PyPI.
+    is_unverified = any(pin.version and pin.name not in {*local.packages, *local.from_conda} for pin in needed)
+    if is_unverified or resolution.resolution_error or differences.has_unavailable_package(local, provided):
         notes += index_notes
     if not sends_git and any(directory.needs_repository for directory in directories):
         notes.append(_note_on_missing_git(project))
