@@ -87,7 +87,8 @@ def traced(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         worker = lab.add("worker", "worker", "--join", address, env=env, prefix=strace)
         worker.is_forked = False
         worker.start()
-        # The label appears once the file server has started.
+        # The file server's imports must not count. It answers the daemon's first ping once they are done.
+        eventually(lambda: b"Pong" in (lab.directory / "trace").read_bytes(), 60)
         eventually(lambda: any("files" in (it.get("labels") or {}) for it in lab.head.ok("GET", "/v1/nodes")["nodes"]))
         yield lab
 
