@@ -47,6 +47,12 @@ async def test_array_index_ranges_max_concurrent_and_max_failures_are_parsed(ser
     assert is_array(service.submissions[0][0].id)
 
 
+@pytest.mark.parametrize("name", ["BASH", "BASHPID", "EPOCHSECONDS", "RANDOM", "SHLVL", "SRANDOM"])
+async def test_parameter_that_bash_overwrites_is_rejected(service: FakeService, name: str) -> None:
+    status, field, _ = await submit_rejected(service, {"shell": "true", "array": {"names": [name], "items": [["7"]]}})
+    assert (status, field) == (400, "array.names")
+
+
 @pytest.mark.parametrize(
     "before",
     ["sh -c", "/bin/bash -lc", "bash -ec", "bash -o pipefail -c", "bash -c -e", "env A=1 bash -c", "timeout 9 zsh -c"],

@@ -45,7 +45,7 @@ _OPTION_C = re.compile(r"-[A-Zabd-z]*c[A-Za-z]*|--command")
 _TAKES_VALUE = re.compile(r"[-+][A-Za-z]*[oO]|--rcfile|--init-file")  # as in `bash -o pipefail`
 _SHELL_VARIABLE = re.compile(
     r"_|PATH|HOME|IFS|PWD|ENV|TMPDIR|S?RANDOM|SECONDS|LINENO|OPTIND|SHELLOPTS|PS4|PPID|E?UID|(BASH|LD|TASKD)_.*"
-    r"|BASH(PID|OPTS)?|SHLVL|HISTCMD|OPTERR|EPOCH(SECONDS|REALTIME)"
+    r"|BASH(PID|OPTS)?|COMP_WORDBREAKS|SHLVL|HISTCMD|OPTERR|EPOCH(SECONDS|REALTIME)"
 )
 _list_decoder = msgspec.json.Decoder(list[msgspec.Raw])
 _strings_decoder = msgspec.json.Decoder(list[str])
