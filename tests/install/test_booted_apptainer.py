@@ -48,12 +48,9 @@ import os, subprocess, taskd, tempfile
 @taskd.task("train")
 def train():
     os.chdir(tempfile.mkdtemp())
-    program = subprocess.Popen("exec apptainer exec /nas/cfd.sif train > handler.log", shell=True)
     try:
-        program.wait()
+        subprocess.run("exec apptainer exec /nas/cfd.sif train > handler.log", shell=True)
     finally:
-        program.terminate()
-        program.wait()
         print(open("saved").read())
 """
 
@@ -189,7 +186,7 @@ def test_containerized_program_in_python_task_checkpoints_on_sigterm(machine: Ma
     assert "next" not in machine.run(f"cat {home}/log")
 
 
-def test_containerized_program_checkpoints_when_handler_forwards_sigterm(machine: Machine) -> None:
+def test_containerized_program_in_handler_checkpoints_on_sigterm(machine: Machine) -> None:
     machine.run(as_user("anna", "taskd submit --grace 1h --type train"))
     machine.until("grep -q ready /proc/[0-9]*/cwd/handler.log")
     machine.run(as_user("anna", "taskd cancel last; taskd wait last"), check=False)

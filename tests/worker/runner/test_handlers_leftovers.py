@@ -70,7 +70,9 @@ async def terminate_started_program(harness: HandlerHarness, type: str, director
     return set(os.listdir(directory))
 
 
-@pytest.mark.parametrize("type", ["run_saving_program", "run_saving_program_in_shell", "await_saving_program"])
+@pytest.mark.parametrize(
+    "type", ["run_saving_program", "run_saving_program_in_shell", "await_saving_program", "run_program_with_helper"]
+)
 async def test_program_of_terminated_call_gets_sigterm_and_grace_period(
     harness: HandlerHarness, tmp_path: Path, type: str
 ) -> None:

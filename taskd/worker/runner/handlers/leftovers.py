@@ -14,6 +14,7 @@ from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
 from taskd.worker.supervisor import process_tree
+from taskd.worker.supervisor.shim.termination import StagedTermination
 
 if TYPE_CHECKING:
     import asyncio
@@ -48,20 +49,21 @@ class LeftoverProcesses:
 
     def terminate(self) -> None:
         """Send SIGTERM to the leftover processes and their descendants."""
-        pids = self._find()
-        descendants = [descendant for pid in pids for descendant in process_tree.descendants(pid)]
-        process_tree.signal_groups(pids + descendants, signal.SIGTERM)
+        process_tree.signal_groups(self._find_with_descendants(), signal.SIGTERM)
 
     def terminate_and_wait(self, grace_s: float) -> None:
         """Stop the processes of a call that is about to be interrupted, and block until they have exited.
 
         This must precede the interruption, because `subprocess.run` and asyncio respond to it with SIGKILL. It must
         block the handler, which would otherwise take the exit of its child for success. The end of the grace period is
-        reserved for the handler's `finally` blocks.
+        reserved for the handler's `finally` blocks. As for a command, a program gets SIGTERM before its helpers.
         """
         deadline = time.monotonic() + grace_s - min(CLEANUP_RESERVE_S, grace_s / 2)
-        self.terminate()
-        while self._find() and time.monotonic() < deadline:
+        termination = StagedTermination(should_hang_up=False, find_pids=self._find_with_descendants)
+        termination.start(time.monotonic())
+        while self._find() and (now := time.monotonic()) < deadline:
+            if now >= termination.due_at:
+                termination.advance(now)
             time.sleep(SETTLE_POLL_S)
 
     def _may_exist(self) -> bool:
@@ -85,6 +87,10 @@ class LeftoverProcesses:
         self._exempt_pids |= pids & _pool_workers()
         self._exempt_pids |= {pid for pid in pids if _is_helper(pid)}
         return [pid for pid in pids - self._exempt_pids if process_tree.is_running(pid)]
+
+    def _find_with_descendants(self) -> list[int]:
+        pids = self._find()
+        return pids + [descendant for pid in pids for descendant in process_tree.descendants(pid)]
 
     def _children_and_orphans(self) -> set[int]:
         """Return the children of this process and of its shim, which adopts orphaned descendants."""

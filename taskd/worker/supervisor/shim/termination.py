@@ -12,7 +12,7 @@ import math
 import os
 import re
 import signal
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from taskd.worker.supervisor import process_tree
@@ -59,22 +59,24 @@ class _TermRound(NamedTuple):
 
 
 class StagedTermination:
-    """Sends SIGTERM once to each descendant of this process, in rounds.
+    """Sends SIGTERM once to each of a task's processes, in rounds.
 
     Args:
         should_hang_up: Also send SIGHUP when there is no program to wait for. Interactive shells ignore SIGTERM.
+        find_pids: Returns the task's current processes, parents first. By default, all descendants of this process.
     """
 
-    def __init__(self, *, should_hang_up: bool) -> None:
+    def __init__(self, *, should_hang_up: bool, find_pids: Callable[[], list[int]] = process_tree.descendants) -> None:
         self.due_at = math.inf  # monotonic; when to call `advance` next
         self._should_hang_up = should_hang_up
+        self._find_pids = find_pids
         self._initial_pids: set[int] = set()
         self._signalled: set[int] = set()
         self._awaited: set[int] = set()
 
     def start(self, now: float) -> None:
         """Send the first round."""
-        processes = _live_processes()
+        processes = _live_processes(self._find_pids())
         self._initial_pids = set(processes)
         self._send_round(processes, now)
 
@@ -84,7 +86,7 @@ class StagedTermination:
             self._awaited = set(filter(process_tree.is_running, self._awaited))
             self.due_at = now + (POLL_S if self._awaited else DRAIN_S)
         else:
-            self._send_round(_live_processes(), now)
+            self._send_round(_live_processes(self._find_pids()), now)
 
     def _send_round(self, processes: Mapping[int, LiveProcess], now: float) -> None:
         """Send SIGTERM to the next set of processes, and record which must exit before the following round."""
@@ -109,8 +111,8 @@ class StagedTermination:
         return processes.keys() - spared
 
 
-def _live_processes() -> dict[int, LiveProcess]:
-    """Return all non-zombie descendants of this process by PID, parents first."""
+def _live_processes(pids: Iterable[int]) -> dict[int, LiveProcess]:
+    """Return the non-zombie processes among `pids` by PID, in the same order."""
     return {
         pid: LiveProcess(
             parent=process_tree.read_parent_pid(pid),
@@ -120,7 +122,7 @@ def _live_processes() -> dict[int, LiveProcess]:
             has_handler=process_tree.has_signal_handler(pid, signal.SIGTERM),
             is_runtime=apptainer.is_runtime(pid),
         )
-        for pid in process_tree.descendants()
+        for pid in pids
         if process_tree.is_running(pid)
     }
 

@@ -8,6 +8,7 @@ import multiprocessing
 import multiprocessing.pool
 import os
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import AsyncIterator
@@ -133,6 +134,26 @@ def run_saving_program(directory: Path) -> None:
 def run_saving_program_in_shell(directory: Path) -> None:
     subprocess.run(["sh", "-c", 'bash -c "$0"; true', _SAVING], cwd=directory, capture_output=True, check=False)
     (directory / "published").touch()
+
+
+# Saves only if its helper is still running.
+_SAVING_WITH_HELPER = """
+import pathlib, signal, subprocess, sys, time
+helper = subprocess.Popen(["sleep", "1000"])
+def save(number, frame):
+    time.sleep(0.5)
+    if helper.poll() is None:
+        pathlib.Path("saved").touch()
+    sys.exit()
+signal.signal(signal.SIGTERM, save)
+pathlib.Path("started").touch()
+time.sleep(1000)
+"""
+
+
+@task("run_program_with_helper")
+def run_program_with_helper(directory: Path) -> None:
+    subprocess.run([sys.executable, "-c", _SAVING_WITH_HELPER], cwd=directory, check=True)
 
 
 @task("await_saving_program")
