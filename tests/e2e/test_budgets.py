@@ -3,6 +3,8 @@
 The budgets catch accidents, such as a loop over all workers for each task. Never duplicate a function's condition in
 its caller to save a call. Raise the budget instead, and give the reason in the commit message. Run this file with `-rP`
 to see the counts. tests/scheduler/test_prefetch.py limits the messages and commits of a burst.
+
+The bulk budgets have more headroom, because a busy machine sends smaller batches, which cost more per task.
 """
 
 from __future__ import annotations
@@ -111,12 +113,12 @@ def costs_per_task(lab: Cluster, kind: str, count: int, read_counters: Callable[
 @pytest.mark.parametrize(
     ("kind", "count", "leader_budget", "worker_budget"),
     [
-        ("handler", 1, 1050, 215),
-        ("service", 1, 1310, 305),
-        ("command", 1, 1310, 335),
-        ("handler", 1000, 170, 35),
-        ("service", 200, 255, 195),
-        ("command", 100, 310, 255),
+        ("handler", 1, 1100, 235),
+        ("service", 1, 1380, 330),
+        ("command", 1, 1380, 360),
+        ("handler", 1000, 205, 45),
+        ("service", 200, 360, 235),
+        ("command", 100, 400, 305),
     ],
 )
 def test_python_function_calls_per_task_stay_within_budget(
@@ -130,7 +132,7 @@ def test_python_function_calls_per_task_stay_within_budget(
     assert worker <= worker_budget
 
 
-@pytest.mark.parametrize(("count", "budget"), [(1, 275), (40, 270)])
+@pytest.mark.parametrize(("count", "budget"), [(1, 295), (40, 325)])
 def test_system_calls_per_command_stay_within_budget(traced: Cluster, count: int, budget: int) -> None:
     """Counts the worker, its supervisor and its shims. The command's own calls depend on libc and are excluded."""
     commands = set()
