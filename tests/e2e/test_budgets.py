@@ -9,6 +9,7 @@ The bulk budgets have more headroom, because a busy machine sends smaller batche
 
 from __future__ import annotations
 
+import re
 import shutil
 import statistics
 import subprocess
@@ -38,6 +39,8 @@ TASKS: dict[str, dict[str, Any]] = {
 }
 # The number of these calls depends on timing.
 UNCOUNTED_SYSTEM_CALLS = "/poll,/select,futex,brk,mmap,munmap,madvise"
+# A shim is not dumpable, so an unprivileged strace shows the address of the command's path instead of the path.
+COMMAND_EXEC = re.compile(rb'execve\((0x|"(/usr)?/bin/sleep")')
 
 
 class SleepyService(BaseHTTPRequestHandler):
@@ -142,7 +145,7 @@ def test_system_calls_per_command_stay_within_budget(traced: Cluster, count: int
         nonlocal total
         for line in trace:
             pid, _, call = line.partition(b" ")
-            if b'execve("/usr/bin/sleep"' in call or b'execve("/bin/sleep"' in call:
+            if COMMAND_EXEC.search(call):
                 commands.add(pid)
             total += pid not in commands and b"resumed>" not in call
         return [total]
