@@ -121,7 +121,8 @@ def wait_for_oom_score(is_high: bool) -> None:
 
 
 # Saves for longer than any wait for leftovers, and then exits as if it had succeeded.
-_SAVING = "trap 'sleep 2.5; touch saved; exit 0' TERM; touch started; sleep 1000 & wait"
+# The child reports the start, because a process forked after SIGTERM would run until the grace period ends.
+_SAVING = "trap 'sleep 2.5; touch saved; exit 0' TERM; (touch started; exec sleep 1000) & wait"
 
 
 @task("run_saving_program")
