@@ -71,7 +71,14 @@ async def terminate_started_program(harness: HandlerHarness, type: str, director
 
 
 @pytest.mark.parametrize(
-    "type", ["run_saving_program", "run_saving_program_in_shell", "await_saving_program", "run_program_with_helper"]
+    "type",
+    [
+        "run_saving_program",
+        "run_saving_program_in_shell",
+        "run_saving_program_in_large_launcher",
+        "await_saving_program",
+        "run_program_with_helper",
+    ],
 )
 async def test_program_of_terminated_call_gets_sigterm_and_grace_period(
     harness: HandlerHarness, tmp_path: Path, type: str

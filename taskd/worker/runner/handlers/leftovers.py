@@ -81,12 +81,19 @@ class LeftoverProcesses:
 
     def _find(self) -> list[int]:
         """Return the PIDs of running leftover processes. Process pool workers and helpers are permanently exempt."""
-        pids = self._children_and_orphans() - self._exempt_pids
-        if not pids:
-            return []
-        self._exempt_pids |= pids & _pool_workers()
-        self._exempt_pids |= {pid for pid in pids if _is_helper(pid)}
-        return [pid for pid in pids - self._exempt_pids if process_tree.is_running(pid)]
+        running: set[int] = set()
+        exited: set[int] = set()
+        candidates = self._children_and_orphans()
+        while pids := candidates - self._exempt_pids - running - exited:
+            self._exempt_pids |= pids & _pool_workers()
+            self._exempt_pids |= {pid for pid in pids if _is_helper(pid)}
+            running |= set(filter(process_tree.is_running, pids - self._exempt_pids))
+            if newly_exited := pids - self._exempt_pids - running:
+                exited |= newly_exited
+                # An exiting process keeps its children for a moment, and then the shim adopts them. Look in that order.
+                candidates = {child for pid in newly_exited for child in process_tree.children(pid)}
+                candidates |= self._children_and_orphans()
+        return list(running)
 
     def _find_with_descendants(self) -> list[int]:
         pids = self._find()

@@ -137,6 +137,15 @@ def run_saving_program_in_shell(directory: Path) -> None:
     (directory / "published").touch()
 
 
+# Takes a while to exit, because the kernel frees its memory before it reparents its child.
+_LARGE_LAUNCHER = "import subprocess, sys; kept = [b'x' * 4000 for _ in range(100_000)]; subprocess.run(sys.argv[1:])"
+
+
+@task("run_saving_program_in_large_launcher")
+def run_saving_program_in_large_launcher(directory: Path) -> None:
+    subprocess.run([sys.executable, "-c", _LARGE_LAUNCHER, "bash", "-c", _SAVING], cwd=directory, check=True)
+
+
 # Saves only if its helper is still running.
 _SAVING_WITH_HELPER = """
 import pathlib, signal, subprocess, sys, time
