@@ -26,6 +26,7 @@ pytestmark = pytest.mark.namespaces
 
 RESULT_BYTES = 12_000_000
 UPLOAD_S = 4
+THROTTLED_UPLOAD_S = 60  # until the client's node has joined the transfer, which takes longer on a busy machine
 UPLOADER = 3  # the host of the first worker
 SETTINGS = {"TASKD_WORKER_TASK_USER": "self", "TASKD_API_SOCKET_MODE": "0666"}
 TASKD = (sys.executable, "-m", "taskd")
@@ -57,7 +58,6 @@ def lab() -> Iterator[Replicas]:
         lan(4) as network,
         replicas(directory, 2, 2, network, SETTINGS) as cluster,
     ):
-        network.limit(UPLOADER, RESULT_BYTES // UPLOAD_S)
         yield cluster
 
 
@@ -74,6 +74,8 @@ def original(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def mid_transfer(lab: Replicas, client: str, original: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Start a client and wait until its node has part of a result that the leader is still receiving."""
     lab.wait_until_converged()
+    assert lab.lan is not None
+    lab.lan.limit(UPLOADER, RESULT_BYTES // THROTTLED_UPLOAD_S)
     client_node = lab.workers[1]
     command = (*CLIENTS[client], "cp", str(original), "model")
     variables = {**os.environ, "TASKD_SOCKET": str(client_node.socket)}
@@ -81,6 +83,7 @@ def mid_transfer(lab: Replicas, client: str, original: Path) -> Iterator[subproc
         try:
             eventually(lambda: incoming_archives(client_node) & incoming_archives(lab.schedulers[0]))
             assert not os.listdir()
+            lab.lan.limit(UPLOADER, RESULT_BYTES // UPLOAD_S)
             yield process
         finally:
             process.kill()

@@ -60,7 +60,7 @@ def _limit_rate(namespace: str, interface: str, bytes_per_s: int) -> None:
         "latency",
         "100ms",
     )
-    subprocess.run(["tc", "-n", namespace, "qdisc", "add", "dev", interface, *rule], check=True)
+    subprocess.run(["tc", "-n", namespace, "qdisc", "replace", "dev", interface, *rule], check=True)
 
 
 class Lan:

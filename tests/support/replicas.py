@@ -25,7 +25,7 @@ class Replicas(Cluster):
         self.history = History(directory)
         self.schedulers: list[Daemon] = []
         self.workers: list[Daemon] = []
-        self._lan = lan
+        self.lan = lan
         self._join: list[str] = []
 
     def build(self, schedulers: int, workers: int, env: dict[str, str] | None = None) -> Replicas:
@@ -35,7 +35,7 @@ class Replicas(Cluster):
         production.
         """
         self.env = {**SHORT_WAITS, **HANDLERS, **(env or {})}
-        if self._lan is None:
+        if self.lan is None:
             ports = [free_port() for _ in range(schedulers)]
             self._join = [f"127.0.0.1:{port}" for port in ports]
             self.env |= {**LOOPBACK, "TASKD_NETWORK_MDNS": "false"}
@@ -71,7 +71,7 @@ class Replicas(Cluster):
         return self.workers[-1]
 
     def _add(self, name: str, role: str, node_id: int, host: int, *options: str) -> Daemon:
-        prefix = self._lan.prefix(host) if self._lan is not None else ()
+        prefix = self.lan.prefix(host) if self.lan is not None else ()
         return self.add(name, role, "--node-id", str(node_id), *options, prefix=prefix)
 
     def drop(self, daemon: Daemon) -> None:
