@@ -113,8 +113,7 @@ def inodes_open_for_writing(pids: Iterable[int], directory: str) -> set[int]:
 
 def is_stopped(pid: int) -> bool:
     """Whether all threads of a process are stopped or have exited."""
-    lines = (_read_proc_file(pid, f"task/{thread}/stat") for thread in _list_proc_directory(pid, "task"))
-    return all(line.rpartition(b") ")[2][:1] in (b"T", b"t", b"Z", b"X", b"") for line in lines)
+    return all(state in (b"T", b"t") for state in _live_thread_states(pid))
 
 
 def read_command_line(pid: int) -> bytes:
@@ -123,8 +122,12 @@ def read_command_line(pid: int) -> bytes:
 
 
 def is_running(pid: int) -> bool:
-    """Whether a process exists and is not a zombie."""
-    return bool(_read_memory_file(pid, "statm"))
+    """Whether a process has a thread that is not a zombie.
+
+    An exiting process counts until the kernel has freed its memory, closed its files and reparented its children. With
+    a large heap, that takes seconds.
+    """
+    return any(_live_thread_states(pid))
 
 
 def cpu_s(pid: int) -> float:
@@ -294,6 +297,14 @@ def read_process_group(pid: int) -> int:
     """Return the process group ID, or 0 if the process has exited."""
     fields = _fields_after_name(pid)
     return int(fields[2]) if fields else 0
+
+
+def _live_thread_states(pid: int) -> Iterator[bytes]:
+    """Yield the state, as in proc(5), of each thread that has not exited."""
+    for thread in _list_proc_directory(pid, "task"):
+        state = _read_proc_file(pid, f"task/{thread}/stat").rpartition(b") ")[2][:1]
+        if state not in (b"Z", b"X", b""):
+            yield state
 
 
 def _fields_after_name(pid: int) -> list[bytes]:

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import os
+import select
 import signal
+import subprocess
+import sys
+import time
 
 import pytest
 
@@ -23,3 +27,16 @@ def test_descendants_include_grandchildren_after_their_parents(
         os.kill(grandchild, signal.SIGKILL)
     assert (parent.pid in children, grandchild in children) == (True, False)
     assert descendants.index(parent.pid) < descendants.index(grandchild)
+
+
+def test_process_is_running_until_its_pipes_are_closed() -> None:
+    """The kernel frees an exiting process's memory before it closes its files. Until then, `gzip` has not seen EOF."""
+    code = "import signal; kept = [b'x' * 4000 for _ in range(100_000)]; print(flush=True); signal.pause()"
+    with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None
+        process.stdout.readline()
+        process.kill()
+        while process_tree.is_running(process.pid):
+            time.sleep(0.001)
+        readable, _, _ = select.select([process.stdout], [], [], 0)
+        assert readable
