@@ -78,6 +78,10 @@ async def terminate_started_program(harness: HandlerHarness, type: str, director
         "run_saving_program_in_large_launcher",
         "await_saving_program",
         "run_program_with_helper",
+        "fork_saving_process",
+        "run_saving_process_in_fork_server",
+        "run_saving_program_in_executor",
+        "run_saving_program_in_pool",
     ],
 )
 async def test_program_of_terminated_call_gets_sigterm_and_grace_period(

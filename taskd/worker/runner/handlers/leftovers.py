@@ -36,6 +36,7 @@ class LeftoverProcesses:
         self._pid = os.getpid()
         self._shim_pid = os.getppid()
         self._exempt_pids = {self._pid, *self._children_and_orphans()}
+        self._stopping_pids: set[int] = set()  # children of multiprocessing that are stopped although they are exempt
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
@@ -59,6 +60,8 @@ class LeftoverProcesses:
         reserved for the handler's `finally` blocks. As for a command, a program gets SIGTERM before its helpers.
         """
         deadline = time.monotonic() + grace_s - min(CLEANUP_RESERVE_S, grace_s / 2)
+        # The others have nothing to save. Killing an idle worker would deadlock its pool, whose queue lock it holds.
+        self._stopping_pids = set(filter(_tree_catches_term, _multiprocessing_children()))
         termination = StagedTermination(should_hang_up=False, find_pids=self._find_with_descendants)
         termination.start(time.monotonic())
         while self._find() and (now := time.monotonic()) < deadline:
@@ -80,20 +83,27 @@ class LeftoverProcesses:
         return True
 
     def _find(self) -> list[int]:
-        """Return the PIDs of running leftover processes. Process pool workers and helpers are permanently exempt."""
+        """Return the PIDs of running leftover processes."""
+        if self._stopping_pids:
+            self._stopping_pids &= _multiprocessing_children()  # The PID of a reaped child may be reused.
         running: set[int] = set()
         exited: set[int] = set()
-        candidates = self._children_and_orphans()
-        while pids := candidates - self._exempt_pids - running - exited:
-            self._exempt_pids |= pids & _pool_workers()
-            self._exempt_pids |= {pid for pid in pids if _is_helper(pid)}
-            running |= set(filter(process_tree.is_running, pids - self._exempt_pids))
-            if newly_exited := pids - self._exempt_pids - running:
-                exited |= newly_exited
-                # An exiting process keeps its children for a moment, and then the shim adopts them. Look in that order.
-                candidates = {child for pid in newly_exited for child in process_tree.children(pid)}
-                candidates |= self._children_and_orphans()
+        pids = self._list_candidates()
+        while pids:
+            running |= set(filter(process_tree.is_running, pids))
+            if pids <= running:
+                break
+            # The shim may have adopted the children of an exited process since they were listed.
+            exited |= pids - running
+            pids = self._list_candidates() - running - exited
         return list(running)
+
+    def _list_candidates(self) -> set[int]:
+        """Return the leftover processes, including zombies. Process pool workers and helpers become exempt."""
+        if pids := self._children_and_orphans() - self._exempt_pids:
+            self._exempt_pids |= pids & _pool_workers()
+            self._exempt_pids |= set(filter(_is_helper, pids))
+        return (pids - self._exempt_pids) | self._stopping_pids
 
     def _find_with_descendants(self) -> list[int]:
         pids = self._find()
@@ -186,6 +196,14 @@ def _format_names(names: list[str]) -> str:
     return ", ".join(sorted(set(names))[:NAMES_MAX])
 
 
+def _multiprocessing_children() -> set[int]:
+    """Return the PIDs of all processes that multiprocessing has started, directly or through a fork server."""
+    multiprocessing = sys.modules.get("multiprocessing")
+    if multiprocessing is None:
+        return set()
+    return {child.pid for child in multiprocessing.active_children()}
+
+
 def _pool_workers() -> set[int]:
     """Return the PIDs of multiprocessing.Pool, ProcessPoolExecutor and joblib workers.
 
@@ -196,6 +214,12 @@ def _pool_workers() -> set[int]:
     if multiprocessing is None:
         return set()
     return {child.pid for child in multiprocessing.active_children() if not isinstance(child, multiprocessing.Process)}
+
+
+def _tree_catches_term(pid: int) -> bool:
+    """Whether a process or any of its descendants has a SIGTERM handler."""
+    tree = [pid, *process_tree.descendants(pid)]
+    return any(process_tree.has_signal_handler(member, signal.SIGTERM) for member in tree)
 
 
 def _is_helper(pid: int) -> bool:

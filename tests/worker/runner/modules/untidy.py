@@ -6,7 +6,9 @@ import asyncio
 import functools
 import multiprocessing
 import multiprocessing.pool
+import multiprocessing.process
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -171,6 +173,54 @@ async def await_saving_program(directory: Path) -> None:
     child = await asyncio.create_subprocess_exec("bash", "-c", _SAVING, cwd=directory)
     await child.wait()
     (directory / "published").touch()
+
+
+def _save_on_sigterm(directory: Path) -> None:
+    def save(number: int, frame: object) -> None:
+        time.sleep(2.5)
+        (directory / "saved").touch()
+        sys.exit()
+
+    signal.signal(signal.SIGTERM, save)
+    (directory / "started").touch()
+    while True:
+        time.sleep(0.05)
+
+
+def _run_saving_process(process: multiprocessing.process.BaseProcess, directory: Path) -> None:
+    process.start()
+    process.join()
+    (directory / "published").touch()
+
+
+@task("fork_saving_process")
+def fork_saving_process(directory: Path) -> None:
+    context = multiprocessing.get_context("fork")
+    _run_saving_process(context.Process(target=_save_on_sigterm, args=(directory,)), directory)
+
+
+@task("run_saving_process_in_fork_server")
+def run_saving_process_in_fork_server(directory: Path) -> None:
+    multiprocessing.set_start_method("forkserver", force=True)  # the default since Python 3.14
+    _run_saving_process(multiprocessing.Process(target=_save_on_sigterm, args=(directory,)), directory)
+
+
+def _run_and_publish(directory: Path) -> None:
+    subprocess.run(["bash", "-c", _SAVING], cwd=directory, check=True)
+    (directory / "published").touch()
+
+
+@task("run_saving_program_in_executor")
+def run_saving_program_in_executor(directory: Path) -> None:
+    with ProcessPoolExecutor(2) as executor:
+        executor.submit(_run_and_publish, directory).result()
+
+
+@task("run_saving_program_in_pool")
+def run_saving_program_in_pool(directory: Path) -> None:
+    """Has an idle worker too. It holds the lock of the pool's queue, so its death would deadlock `Pool.terminate`."""
+    with multiprocessing.Pool(2) as pool:
+        pool.apply(_run_and_publish, (directory,))
 
 
 @task("run_stubborn_program")
