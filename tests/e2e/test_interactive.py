@@ -52,8 +52,9 @@ def client(lab: Replicas) -> Iterator[Client]:
 
 @pytest.fixture
 def running(client: Client, tmp_path: Path) -> Iterator[Handle]:
-    (tmp_path / "marker").touch()
-    handle = client.with_options(env={"COLOUR": "green"}, cwd=str(tmp_path)).submit_command("exec sleep 600")
+    command = "touch marker; exec sleep 600"
+    handle = client.with_options(env={"COLOUR": "green"}, cwd=str(tmp_path)).submit_command(command)
+    eventually((tmp_path / "marker").exists)  # A task can be reported as running before its command has started.
     eventually(lambda: handle.info().state == "running")
     yield handle
     handle.cancel()
