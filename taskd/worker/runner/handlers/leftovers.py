@@ -10,6 +10,7 @@ import resource
 import signal
 import sys
 import time
+from collections.abc import Set
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any
 
@@ -18,6 +19,7 @@ from taskd.worker.supervisor.shim.termination import StagedTermination
 
 if TYPE_CHECKING:
     import asyncio
+    from multiprocessing.process import BaseProcess
 
 SETTLE_S = 0.1  # Time for leftovers to finish on their own, such as an asyncio task that was cancelled but not awaited.
 SETTLE_POLL_S = 0.005
@@ -36,7 +38,6 @@ class LeftoverProcesses:
         self._pid = os.getpid()
         self._shim_pid = os.getppid()
         self._exempt_pids = {self._pid, *self._children_and_orphans()}
-        self._stopping_pids: set[int] = set()  # children of multiprocessing that are stopped although they are exempt
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
@@ -50,7 +51,7 @@ class LeftoverProcesses:
 
     def terminate(self) -> None:
         """Send SIGTERM to the leftover processes and their descendants."""
-        process_tree.signal_groups(self._find_with_descendants(), signal.SIGTERM)
+        process_tree.signal_groups(_with_descendants(self._find()), signal.SIGTERM)
 
     def terminate_and_wait(self, grace_s: float) -> None:
         """Stop the processes of a call that is about to be interrupted, and block until they have exited.
@@ -58,13 +59,20 @@ class LeftoverProcesses:
         This must precede the interruption, because `subprocess.run` and asyncio respond to it with SIGKILL. It must
         block the handler, which would otherwise take the exit of its child for success. The end of the grace period is
         reserved for the handler's `finally` blocks. As for a command, a program gets SIGTERM before its helpers.
+
+        Children of multiprocessing that may outlive a call are stopped too if they or a descendant handle SIGTERM.
+        Otherwise they are left to their pool: killing an idle worker would deadlock it on the lock of its queue.
         """
         deadline = time.monotonic() + grace_s - min(CLEANUP_RESERVE_S, grace_s / 2)
-        # The others have nothing to save. Killing an idle worker would deadlock its pool, whose queue lock it holds.
-        self._stopping_pids = set(filter(_tree_catches_term, _multiprocessing_children()))
-        termination = StagedTermination(should_hang_up=False, find_pids=self._find_with_descendants)
+        catching_pids = set(filter(_tree_catches_term, _multiprocessing_children()))
+
+        def find_running() -> list[int]:
+            unreaped_pids = catching_pids.intersection(_multiprocessing_children())  # A reaped PID may be reused.
+            return self._find(extra_pids=unreaped_pids)
+
+        termination = StagedTermination(should_hang_up=False, find_pids=lambda: _with_descendants(find_running()))
         termination.start(time.monotonic())
-        while self._find() and (now := time.monotonic()) < deadline:
+        while find_running() and (now := time.monotonic()) < deadline:
             if now >= termination.due_at:
                 termination.advance(now)
             time.sleep(SETTLE_POLL_S)
@@ -82,13 +90,11 @@ class LeftoverProcesses:
             return self._reaped_usage != usage_before
         return True
 
-    def _find(self) -> list[int]:
-        """Return the PIDs of running leftover processes."""
-        if self._stopping_pids:
-            self._stopping_pids &= _multiprocessing_children()  # The PID of a reaped child may be reused.
+    def _find(self, extra_pids: Set[int] = frozenset()) -> list[int]:
+        """Return the PIDs of the leftover processes and of `extra_pids` that are still running."""
         running: set[int] = set()
         exited: set[int] = set()
-        pids = self._list_candidates()
+        pids = self._list_candidates().union(extra_pids)
         while pids:
             running |= set(filter(process_tree.is_running, pids))
             if pids <= running:
@@ -103,11 +109,7 @@ class LeftoverProcesses:
         if pids := self._children_and_orphans() - self._exempt_pids:
             self._exempt_pids |= pids & _pool_workers()
             self._exempt_pids |= set(filter(_is_helper, pids))
-        return (pids - self._exempt_pids) | self._stopping_pids
-
-    def _find_with_descendants(self) -> list[int]:
-        pids = self._find()
-        return pids + [descendant for pid in pids for descendant in process_tree.descendants(pid)]
+        return pids - self._exempt_pids
 
     def _children_and_orphans(self) -> set[int]:
         """Return the children of this process and of its shim, which adopts orphaned descendants."""
@@ -196,12 +198,16 @@ def _format_names(names: list[str]) -> str:
     return ", ".join(sorted(set(names))[:NAMES_MAX])
 
 
-def _multiprocessing_children() -> set[int]:
-    """Return the PIDs of all processes that multiprocessing has started, directly or through a fork server."""
+def _with_descendants(pids: list[int]) -> list[int]:
+    return pids + [descendant for pid in pids for descendant in process_tree.descendants(pid)]
+
+
+def _multiprocessing_children() -> dict[int, BaseProcess]:
+    """Return the live processes that multiprocessing has started, directly or through a fork server, by PID."""
     multiprocessing = sys.modules.get("multiprocessing")
     if multiprocessing is None:
-        return set()
-    return {child.pid for child in multiprocessing.active_children()}
+        return {}
+    return {child.pid: child for child in multiprocessing.active_children()}
 
 
 def _pool_workers() -> set[int]:
@@ -210,10 +216,8 @@ def _pool_workers() -> set[int]:
     They may outlive a call without counting as leftover processes. Pools use a context's process class, never
     `multiprocessing.Process` itself.
     """
-    multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is None:
-        return set()
-    return {child.pid for child in multiprocessing.active_children() if not isinstance(child, multiprocessing.Process)}
+    children = _multiprocessing_children()
+    return {pid for pid, child in children.items() if not isinstance(child, sys.modules["multiprocessing"].Process)}
 
 
 def _tree_catches_term(pid: int) -> bool:

@@ -205,22 +205,17 @@ def run_saving_process_in_fork_server(directory: Path) -> None:
     _run_saving_process(multiprocessing.Process(target=_save_on_sigterm, args=(directory,)), directory)
 
 
-def _run_and_publish(directory: Path) -> None:
-    subprocess.run(["bash", "-c", _SAVING], cwd=directory, check=True)
-    (directory / "published").touch()
-
-
 @task("run_saving_program_in_executor")
 def run_saving_program_in_executor(directory: Path) -> None:
     with ProcessPoolExecutor(2) as executor:
-        executor.submit(_run_and_publish, directory).result()
+        executor.submit(run_saving_program, directory).result()
 
 
 @task("run_saving_program_in_pool")
 def run_saving_program_in_pool(directory: Path) -> None:
     """Has an idle worker too. It holds the lock of the pool's queue, so its death would deadlock `Pool.terminate`."""
     with multiprocessing.Pool(2) as pool:
-        pool.apply(_run_and_publish, (directory,))
+        pool.apply(run_saving_program, (directory,))
 
 
 @task("run_stubborn_program")
