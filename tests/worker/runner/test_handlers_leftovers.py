@@ -94,6 +94,12 @@ async def test_finally_block_runs_although_program_ignores_sigterm(harness: Hand
     assert await terminate_started_program(harness, "run_stubborn_program", tmp_path, 1) == {"started", "cleaned"}
 
 
+async def test_finally_block_can_use_server_started_at_import(tmp_path_factory: pytest.TempPathFactory) -> None:
+    async with HandlerHarness(tmp_path_factory.mktemp("serving"), modules=("serving",)) as harness:
+        directory = tmp_path_factory.mktemp("saves")
+        assert await terminate_started_program(harness, "save_through_server", directory, 60) == {"started", "saved"}
+
+
 async def test_subprocess_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:
     pid_file = tmp_path / "begun"
     key = harness.start("wait_for_child", begun=str(pid_file))

@@ -38,6 +38,7 @@ class LeftoverProcesses:
         self._pid = os.getpid()
         self._shim_pid = os.getppid()
         self._exempt_pids = {self._pid, *self._children_and_orphans()}
+        self._module_pids = _multiprocessing_children().keys() - _pool_workers()  # These do not run a call's jobs.
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
@@ -60,11 +61,11 @@ class LeftoverProcesses:
         block the handler, which would otherwise take the exit of its child for success. The end of the grace period is
         reserved for the handler's `finally` blocks. As for a command, a program gets SIGTERM before its helpers.
 
-        Children of multiprocessing that may outlive a call are stopped too if they or a descendant handle SIGTERM.
-        Otherwise they are left to their pool: killing an idle worker would deadlock it on the lock of its queue.
+        Pool workers and children of a fork server are stopped too, if they or a descendant handle SIGTERM. Otherwise
+        they are left to their pool: killing an idle worker would deadlock it on the lock of its queue.
         """
         deadline = time.monotonic() + grace_s - min(CLEANUP_RESERVE_S, grace_s / 2)
-        catching_pids = set(filter(_tree_catches_term, _multiprocessing_children()))
+        catching_pids = set(filter(_tree_catches_term, _multiprocessing_children().keys() - self._module_pids))
 
         def find_running() -> list[int]:
             unreaped_pids = catching_pids.intersection(_multiprocessing_children())  # A reaped PID may be reused.
@@ -205,7 +206,7 @@ def _with_descendants(pids: list[int]) -> list[int]:
 def _multiprocessing_children() -> dict[int, BaseProcess]:
     """Return the live processes that multiprocessing has started, directly or through a fork server, by PID."""
     multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is None:
+    if multiprocessing is None or not hasattr(multiprocessing, "active_children"):  # It may be partly imported.
         return {}
     return {child.pid: child for child in multiprocessing.active_children()}
 
