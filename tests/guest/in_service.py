@@ -20,7 +20,9 @@ from taskd.util.system.memory import bytes_for_tasks
 MIB = 1 << 20
 SLOTS = 4
 TOTAL_MIB = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MIB
-SETTINGS = f"[worker]\nslots = {SLOTS}\n"
+# An emulated CPU can stall for seconds, even for a real-time process, so the default peer timeout is too short.
+SETTINGS = f"[worker]\nslots = {SLOTS}\n[network]\npeer_timeout_s = 20\n"
+MAJOR_FAULTS_MAX = 20  # for both daemons; an unprotected service such as journald has hundreds at each OOM kill
 UNITS = "taskd@scheduler taskd@worker taskd-tasks"
 TRAINING_MIB = 240
 COMPETING_SWEEPS = 10 if os.environ.get("WEEKLY") == "1" else 3
@@ -79,10 +81,21 @@ def _cancel_leftover_tasks(client: Client) -> Iterator[None]:
     assert not client.wait(leftover, timeout=120).pending
 
 
+def count_daemon_major_faults() -> int:
+    """Return how often the scheduler and the worker have waited for a page to be read from disk or swap."""
+    pids = run("systemctl show --value -p MainPID taskd@scheduler taskd@worker").split()
+    return sum(int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[9]) for pid in pids)
+
+
 @pytest.fixture
-def stays_connected(client: Client) -> Iterator[None]:
+def stays_responsive(client: Client) -> Iterator[None]:
+    """Assert that the daemons' memory is not reclaimed during the test, and that the worker stays connected."""
     started_utc = int(time.time())
+    faults_before = count_daemon_major_faults()
     yield
+    faults = count_daemon_major_faults() - faults_before
+    print(f"\nmajor faults of the daemons: {faults}")
+    assert faults <= MAJOR_FAULTS_MAX
     around_losses = run(f"journalctl --since @{started_utc} | grep -C 15 'worker lost'; true")
     assert not around_losses, around_losses
 
@@ -115,7 +128,7 @@ def test_daemon_code_is_locked_in_memory(client: Client, role: str) -> None:
     assert [path for path, flags in code if "lo" not in flags.split()] == []
 
 
-def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_connected: None) -> None:
+def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_responsive: None) -> None:
     exhaust_memory(client)
     assert "global_oom" not in run("dmesg"), "too little memory is reserved for the system"
 
@@ -208,7 +221,7 @@ def test_oom_killer_spares_task_within_its_memory_request_over_long_running_task
     assert attempts_of(long_running)[0]["error"]["type"] == "MemoryFull"
 
 
-@pytest.mark.usefixtures("stays_connected")
+@pytest.mark.usefixtures("stays_responsive")
 @pytest.mark.parametrize("options", [{}, {"cpus": 1}])
 def test_pipeline_with_oom_killed_process_fails(client: Client, options: dict[str, int]) -> None:
     last = run_to_completion(client, f"{allocate(TOTAL_MIB)} | cat; sleep 5; echo survived", **options)
