@@ -406,7 +406,7 @@ def test_user_who_fills_worker_disk_does_not_evict_task_directories_of_other_use
         ana_task = ana.submit_command(MODEL, fetch=["out"])
         ana_task.result()
         stderr = taskd("submit --array 1-40 --max-concurrent 2 --fetch none --wait --shell", line).stderr
-        assert re.search("are no longer on hand; .* are still on hand", stderr), stderr
+        assert re.search("are no longer on hand; .* (is|are) still on hand", stderr), stderr
         assert ana_task.leftover_files().keys() == {"model.pt", "debug.log"}
     assert not small.head.ok("GET", "/v1/cluster")["problems"]
 
