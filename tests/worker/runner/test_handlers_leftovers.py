@@ -100,6 +100,15 @@ async def test_finally_block_can_use_server_started_at_import(tmp_path_factory: 
         assert await terminate_started_program(harness, "save_through_server", directory, 60) == {"started", "saved"}
 
 
+@pytest.mark.parametrize("type", ["save_in_pool", "save_in_executor"])
+async def test_program_in_pool_started_at_import_gets_grace_period(
+    tmp_path_factory: pytest.TempPathFactory, type: str
+) -> None:
+    async with HandlerHarness(tmp_path_factory.mktemp("pooling"), modules=("pooling",)) as harness:
+        directory = tmp_path_factory.mktemp("saves")
+        assert await terminate_started_program(harness, type, directory, 60) == {"started", "saved"}
+
+
 async def test_subprocess_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:
     pid_file = tmp_path / "begun"
     key = harness.start("wait_for_child", begun=str(pid_file))

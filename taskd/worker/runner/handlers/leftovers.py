@@ -9,6 +9,7 @@ import os
 import resource
 import signal
 import sys
+import threading
 import time
 from collections.abc import Set
 from pathlib import PurePath
@@ -38,7 +39,7 @@ class LeftoverProcesses:
         self._pid = os.getpid()
         self._shim_pid = os.getppid()
         self._exempt_pids = {self._pid, *self._children_and_orphans()}
-        self._module_pids = _multiprocessing_children().keys() - _pool_workers()  # These do not run a call's jobs.
+        self._module_pids = _multiprocessing_children().keys() - _pool_workers()  # A call's `finally` may need these.
         self._reaped_usage = resource.getrusage(resource.RUSAGE_CHILDREN)
 
     def names(self) -> list[str]:
@@ -108,7 +109,7 @@ class LeftoverProcesses:
     def _list_candidates(self) -> set[int]:
         """Return the leftover processes, including zombies. Process pool workers and helpers become exempt."""
         if pids := self._children_and_orphans() - self._exempt_pids:
-            self._exempt_pids |= pids & _pool_workers()
+            self._exempt_pids |= pids & _context_children()
             self._exempt_pids |= set(filter(_is_helper, pids))
         return pids - self._exempt_pids
 
@@ -212,10 +213,18 @@ def _multiprocessing_children() -> dict[int, BaseProcess]:
 
 
 def _pool_workers() -> set[int]:
-    """Return the PIDs of multiprocessing.Pool, ProcessPoolExecutor and joblib workers.
+    """Return the PIDs of multiprocessing.Pool, ProcessPoolExecutor and joblib workers. No public API lists them."""
+    pids = {pid for pid, child in _multiprocessing_children().items() if "PoolWorker-" in child.name}
+    for thread in threading.enumerate():
+        if type(thread).__name__ == "_ExecutorManagerThread":
+            pids.update(getattr(thread, "processes", ()))
+    return pids
 
-    They may outlive a call without counting as leftover processes. Pools use a context's process class, never
-    `multiprocessing.Process` itself.
+
+def _context_children() -> set[int]:
+    """Return the PIDs of the children that have a context's process class instead of `multiprocessing.Process`.
+
+    Libraries start their workers this way, so these may outlive a call without counting as leftover processes.
     """
     children = _multiprocessing_children()
     return {pid for pid, child in children.items() if not isinstance(child, sys.modules["multiprocessing"].Process)}

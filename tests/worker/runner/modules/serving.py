@@ -1,4 +1,4 @@
-"""A module that starts a server with multiprocessing at import, and a handler that saves through it."""
+"""A module that starts servers with multiprocessing at import, and a handler that saves through them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import signal
 import sys
 import time
 from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 from taskd import task
@@ -15,19 +16,31 @@ from taskd import task
 def _serve(connection: Connection) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit())
     while True:
-        connection.recv().touch()
+        if path := connection.recv():
+            path.touch()
         connection.send(None)
 
 
+def _start_server(process_class: type[BaseProcess]) -> Connection:
+    connection, server_end = multiprocessing.Pipe()
+    process_class(target=_serve, args=(server_end,), daemon=True).start()
+    server_end.close()
+    return connection
+
+
 multiprocessing.set_start_method("fork", force=True)
-CONNECTION, _server_end = multiprocessing.Pipe()
-multiprocessing.Process(target=_serve, args=(_server_end,), daemon=True).start()
-_server_end.close()
+# Pools use a context's process class too, so the class does not tell a server from a pool worker.
+CONNECTIONS = [_start_server(multiprocessing.Process), _start_server(multiprocessing.get_context("fork").Process)]
 
 
 def _save(path: Path) -> None:
-    CONNECTION.send(path)
-    CONNECTION.recv()
+    """Have every server respond, and then the last one create `path`."""
+    *others, last = CONNECTIONS
+    for connection in others:
+        connection.send(None)
+        connection.recv()
+    last.send(path)
+    last.recv()
 
 
 @task("save_through_server")
