@@ -16,9 +16,7 @@ from taskd import task
 def _serve(connection: Connection) -> None:
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit())
     while True:
-        if path := connection.recv():
-            path.touch()
-        connection.send(None)
+        connection.send(connection.recv())
 
 
 def _start_server(process_class: type[BaseProcess]) -> Connection:
@@ -34,13 +32,11 @@ CONNECTIONS = [_start_server(multiprocessing.Process), _start_server(multiproces
 
 
 def _save(path: Path) -> None:
-    """Have every server respond, and then the last one create `path`."""
-    *others, last = CONNECTIONS
-    for connection in others:
+    """Create `path` once every server has responded, so that no response is pending when a test sees it."""
+    for connection in CONNECTIONS:
         connection.send(None)
         connection.recv()
-    last.send(path)
-    last.recv()
+    path.touch()
 
 
 @task("save_through_server")
