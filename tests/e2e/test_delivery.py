@@ -34,6 +34,7 @@ FILE_BYTES = 20 * LINK_BYTES_PER_S
 WAIT_S = 150.0
 SETTINGS = {
     "TASKD_NETWORK_MDNS": "false",
+    "TASKD_NETWORK_PEER_TIMEOUT_S": "30",  # On a busy machine, the leader pauses for longer than the default.
     "TASKD_WORKER_TASK_USER": "self",
     "TASKD_WORKER_STOP_GRACE_S": "1",
     "TASKD_SCHEDULER_WORKER_GRACE_S": "60",  # With this many workers on a busy machine, a restart is slow.
