@@ -338,6 +338,11 @@ class SupervisorClient:
         if self._channel is not None:
             self._send(msg.CheckMemory(name, limit_bytes))
 
+    def start_grace_period(self, name: str, grace_s: float) -> None:
+        """Let the descendants of a process outlive it for the next `grace_s`."""
+        if self._channel is not None:
+            self._send(msg.StartGracePeriod(name, grace_s))
+
     def query_gpus(self, message: msg.QueryGpus, on_report: Callable[[msg.GpusChecked], None]) -> None:
         """Request a GPU check. `on_report` is not called if the supervisor is disconnected or incompatible."""
         self._on_gpus = on_report

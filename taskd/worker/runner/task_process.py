@@ -131,6 +131,10 @@ class TaskProcess:
         """Kill the process and its descendants if their combined memory usage currently exceeds `limit_bytes`."""
         self._supervisor.check_memory(self.name, limit_bytes)
 
+    def start_grace_period(self, grace_s: float) -> None:
+        """Let the descendants of the process outlive it for the next `grace_s`."""
+        self._supervisor.start_grace_period(self.name, grace_s)
+
     def drain_replies(self) -> None:
         """Read any remaining replies that the process sent before it exited."""
         for pipe in self._pipes:

@@ -207,7 +207,7 @@ class SupervisorServer:
             self._supervisor.on_kill(message)
         elif isinstance(message, msg.QueryGpus):
             self._supervisor.on_query_gpus(message)
-        elif isinstance(message, msg.CheckMemory | msg.SignalProcess | msg.EnterProcess):
+        elif isinstance(message, msg.ShimRequest):
             self._supervisor.pass_to_shim(message)
         elif isinstance(message, msg.ListStored | msg.RemoveStored | msg.FreeSpaceResponse):
             self._supervisor.on_disk_message(message)

@@ -23,7 +23,7 @@ from taskd.files.staging import FileTransfer
 from taskd.protocol.messages import AttemptProgress, SignalTarget, SnapshotStatus
 from taskd.util.formats.problem import Problem
 
-PROTOCOL = 20
+PROTOCOL = 21
 LISTING_S_MAX = 30.0  # see ListStored
 UMASK_DEFAULT = 0o022
 
@@ -146,6 +146,7 @@ class StartProcess(SupervisorMessage, frozen=True):
     task: str = ""  # for a command: its task ID, as shown to users
     is_exec: bool = False  # a `taskd exec` command, which starts even on a full disk
     is_fallback: bool = False  # see ResumePlan
+    terminates_leftovers: bool = False  # Processes that outlive the main one get SIGTERM as soon as it exits.
 
     @property
     def reuses_directory(self) -> bool:
@@ -211,6 +212,16 @@ class CheckMemory(SupervisorMessage, frozen=True):
 
     name: str
     limit_bytes: int
+
+
+class StartGracePeriod(SupervisorMessage, frozen=True):
+    """For the next `grace_s`, do not kill the processes that outlive the main one.
+
+    Used for handler processes, whose grace period changes from call to call. KillProcess overrides it.
+    """
+
+    name: str
+    grace_s: float
 
 
 class Forget(SupervisorMessage, frozen=True):
@@ -467,15 +478,14 @@ class FreeSpaceRequest(SupervisorMessage, frozen=True, tag="roomwanted"):
     is_low: bool = False  # below `DiskState.pressure_bytes`. Unless eviction helps, MachineChecked reports that.
 
 
+ShimRequest = SignalProcess | EnterProcess | CheckMemory | StartGracePeriod  # The supervisor only forwards these.
 FromWorker = (
     Connect
     | Configure
     | StartProcess
     | TerminateProcess
     | KillProcess
-    | SignalProcess
-    | EnterProcess
-    | CheckMemory
+    | ShimRequest
     | Forget
     | Leave
     | Probe

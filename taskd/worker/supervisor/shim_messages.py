@@ -13,11 +13,9 @@ from taskd.protocol.messages import NewestMetrics, Phase, SnapshotStatus
 from taskd.util.formats.sizes import format_size
 from taskd.worker.supervisor.messages import (
     CacheKey,
-    CheckMemory,
     Configure,
-    EnterProcess,
     KillProcess,
-    SignalProcess,
+    ShimRequest,
     StartProcess,
     SupervisorMessage,
     TerminateProcess,
@@ -138,7 +136,7 @@ class ShimIdle(SupervisorMessage, frozen=True):
     """The last assignment is fully cleaned up, so the shim can take another."""
 
 
-ToShim = Assign | TerminateProcess | KillProcess | SignalProcess | EnterProcess | CheckMemory
+ToShim = Assign | TerminateProcess | KillProcess | ShimRequest
 FromShim = (
     SetupStep
     | SetupAdvanced

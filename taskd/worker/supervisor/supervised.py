@@ -377,7 +377,7 @@ class SupervisedProcess:
         if self._cgroup is not None:
             self._cgroup.kill()
 
-    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
+    def pass_to_shim(self, message: msg.ShimRequest) -> None:
         if self.shim is not None and not self._is_finishing:
             self.shim.send(message)
 

@@ -245,7 +245,7 @@ class Supervisor:
         if (process := self._processes.get(message.name)) is not None:
             process.kill(drop_files_reason=message.drop_files_reason)
 
-    def pass_to_shim(self, message: msg.CheckMemory | msg.SignalProcess | msg.EnterProcess) -> None:
+    def pass_to_shim(self, message: msg.ShimRequest) -> None:
         if (process := self._processes.get(message.name)) is not None:
             process.pass_to_shim(message)
 

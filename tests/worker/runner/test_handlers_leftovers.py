@@ -61,9 +61,11 @@ async def test_leftover_process_is_killed_when_call_finishes(harness: HandlerHar
     assert "left processes behind" in warning
 
 
-async def terminate_started_program(harness: HandlerHarness, type: str, directory: Path, grace_s: float) -> set[str]:
+async def terminate_started_program(
+    harness: HandlerHarness, type: str, directory: Path, grace_s: float, **params: str
+) -> set[str]:
     """Terminate a call once its program has started, and return the files that they wrote."""
-    key = harness.start(type, directory=str(directory))
+    key = harness.start(type, directory=str(directory), **params)
     await until((directory / "started").exists)
     harness.pool.terminate(key, grace_s)
     assert (await harness.wait_finished(key)).outcome is not Outcome.OK
@@ -100,13 +102,22 @@ async def test_finally_block_can_use_server_started_at_import(tmp_path_factory: 
         assert await terminate_started_program(harness, "save_through_server", directory, 60) == {"started", "saved"}
 
 
-@pytest.mark.parametrize("type", ["save_in_pool", "save_in_executor"])
-async def test_program_in_pool_started_at_import_gets_grace_period(
-    tmp_path_factory: pytest.TempPathFactory, type: str
+@pytest.mark.parametrize("kind", ["pool", "executor", "joblib"])
+async def test_program_in_pool_started_at_import_saves_before_finally_block(
+    tmp_path_factory: pytest.TempPathFactory, kind: str
 ) -> None:
     async with HandlerHarness(tmp_path_factory.mktemp("pooling"), modules=("pooling",)) as harness:
-        directory = tmp_path_factory.mktemp("saves")
-        assert await terminate_started_program(harness, type, directory, 60) == {"started", "saved"}
+        files = await terminate_started_program(harness, "save_in_pool", tmp_path_factory.mktemp(kind), 60, kind=kind)
+        assert files == {"started", "archived"}
+
+
+@pytest.mark.parametrize("kind", ["daemon", "non_daemon", "shell"])
+async def test_program_in_worker_started_at_import_gets_grace_period(
+    tmp_path_factory: pytest.TempPathFactory, kind: str
+) -> None:
+    async with HandlerHarness(tmp_path_factory.mktemp("delegating"), modules=("delegating",)) as harness:
+        files = await terminate_started_program(harness, "save_in_worker", tmp_path_factory.mktemp(kind), 60, kind=kind)
+        assert files == {"started", "saved"}
 
 
 async def test_subprocess_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:

@@ -20,7 +20,7 @@ from tests.support.runner_harness import CommandHarness, until
 
 # The types that a supervisor needs to start a process. After changing them, bump PROTOCOL and update the checksum.
 START_TYPES = msg.Configure | msg.StartProcess, msg.CommandLine, msg.ReadRequest
-START_TYPES_CHECKSUM = {20: 1684910737}
+START_TYPES_CHECKSUM = {21: 2272562978}
 
 # Messages about running tasks, with their fields in order. Fields may only be appended.
 FIELDS = {

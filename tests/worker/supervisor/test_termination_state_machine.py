@@ -53,6 +53,14 @@ def test_exit_code_0_after_sigterm_is_reported_as_preempted() -> None:
     assert (termination.outcome(CLEAN_EXIT), termination.leftovers_deadline(2)) == (Outcome.PREEMPTED, 32)
 
 
+def test_grace_period_of_call_only_postpones_leftovers_deadline() -> None:
+    termination = AttemptLifecycle(0, timeout_s=0, grace_s=0)
+    termination.spare_leftovers(until=30)
+    termination.spare_leftovers(until=20)
+    termination.on_exit()
+    assert (termination.leftovers_deadline(1), termination.leftovers_deadline(40)) == (30, 40 + LEFTOVERS_S)
+
+
 def test_attempt_reports_first_of_several_failure_causes() -> None:
     termination = AttemptLifecycle(0, timeout_s=10, grace_s=5)
     termination.fail(ErrorInfo("first"), Outcome.OOM)

@@ -204,7 +204,8 @@ class Child:
     def terminate(self, number: int, grace_s: float = 0.0) -> None:
         """Ask the handler process to stop the call with this sequence number, or hand it back if not yet started.
 
-        The time of the first request is recorded for `has_ignored_terminate`.
+        The process exits after stopping a call, and its descendants get the rest of `grace_s`. The time of the first
+        request is recorded for `has_ignored_terminate`.
         """
         self._returnable_up_to = max(self._returnable_up_to, number)
         if number not in self._terminate_requested_at:
@@ -214,6 +215,8 @@ class Child:
                 if other in self.outstanding
             }
             self._terminate_requested_at[number] = time.monotonic()
+        if grace_s:
+            self._process.start_grace_period(grace_s)
         self._send_control(Terminate(number, grace_s))
 
     def has_ignored_terminate(self, number: int, for_s: float) -> bool:
@@ -384,4 +387,5 @@ def _start_message(name: str, environment: Mapping[str, str], supervisor: Superv
     # The single-file executable has variables that point to its unpacked files. Other users cannot read those files,
     # so only a process of our own user gets the variables.
     variables = dict(environment) if supervisor.runs_tasks_as_other_user else subprograms.environment(environment)
-    return StartProcess(name, encode(CommandLine(tuple(subprograms.command("handlers", *DESCRIPTORS)), variables)))
+    command_line = CommandLine(tuple(subprograms.command("handlers", *DESCRIPTORS)), variables)
+    return StartProcess(name, encode(command_line), terminates_leftovers=True)

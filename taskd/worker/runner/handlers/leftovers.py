@@ -33,7 +33,10 @@ _HELPER_MODULES = (b"multiprocessing.resource_tracker", b"multiprocessing.forkse
 
 
 class LeftoverProcesses:
-    """Tracks processes started by calls. Those that already exist at construction belong to the modules."""
+    """Tracks processes started by calls.
+
+    Those that already exist at construction belong to the modules. The shim terminates them after this process exits.
+    """
 
     def __init__(self) -> None:
         self._pid = os.getpid()
@@ -189,11 +192,6 @@ def tasks_warning(tasks: set[asyncio.Task[Any]], *, should_keep: bool) -> str:
         f"the handler left asyncio tasks behind, which were cancelled, and its process was replaced: {names}. "
         "Await them, for example with asyncio.TaskGroup"
     )
-
-
-def terminate_descendants() -> None:
-    """Send SIGTERM to all descendants of this process. The shim kills any that survive."""
-    process_tree.signal_groups(process_tree.descendants(), signal.SIGTERM)
 
 
 def _format_names(names: list[str]) -> str:

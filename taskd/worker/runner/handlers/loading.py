@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import gc
 import os
@@ -12,7 +11,6 @@ from collections.abc import Callable
 from taskd.client.handler.declaration import Handler, LoadFailure, load
 from taskd.core.tasks.spec import escape_surrogates
 from taskd.protocol.messages import HandlerBackoff, HandlerInfo
-from taskd.worker.runner.handlers.leftovers import terminate_descendants
 from taskd.worker.runner.handlers.messages import Setup
 from taskd.worker.runner.handlers.task_log import lower_root_level
 
@@ -28,8 +26,6 @@ def load_application(setup: Setup, on_step: Callable[[str], object]) -> tuple[di
     if path:  # Applications look for files such as .env in their working directory.
         with contextlib.suppress(OSError):
             os.chdir(path[0])
-    # Hooks run in reverse order, so this hook runs after the hooks that stop helper processes gracefully.
-    atexit.register(terminate_descendants)
     lower_root_level()
     handlers, problems = load(setup.modules, setup.skipped, on_step)
     # The loaded objects live as long as the process, so the garbage collector can skip them.

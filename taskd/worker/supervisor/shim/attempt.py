@@ -171,9 +171,17 @@ class ShimAttempt:
         self._loop.wait_while(lambda: self.processes.status is None)
 
     def _wait_for_leftovers(self) -> None:
-        """Wait briefly for leftover processes to exit, and warn about those that are about to be killed."""
-        deadline = self._lifecycle.leftovers_deadline(time.monotonic())
-        self._loop.wait_while(lambda: self.processes.are_alive and not self._lifecycle.must_stop_now, deadline)
+        """Wait for leftover processes to exit, and warn about those that are about to be killed."""
+
+        def should_wait() -> bool:
+            return self.processes.are_alive and not self._lifecycle.must_stop_now
+
+        if self._config.start.terminates_leftovers:
+            self._terminator.terminate_leftovers()
+        exited_at = time.monotonic()
+        # StartGracePeriod races with the exit, so the deadline may move during the wait.
+        while should_wait() and time.monotonic() < (deadline := self._lifecycle.leftovers_deadline(exited_at)):
+            self._loop.wait_while(should_wait, deadline)
         if self.processes.are_alive and not self._lifecycle.last_signal and (names := self.processes.names()):
             self._warnings.add(
                 f"the command left processes behind, which were killed after {LEFTOVERS_S:g} s: {', '.join(names)}. "

@@ -103,6 +103,8 @@ class ShimEventLoop:
                 self._lifecycle.force_stop()
             elif isinstance(message, msg.CheckMemory):
                 self._memory.check_reserved_call(message.limit_bytes)
+            elif isinstance(message, msg.StartGracePeriod):
+                self._lifecycle.spare_leftovers(until=time.monotonic() + message.grace_s)
             elif isinstance(message, msg.SignalProcess):
                 self._user_signals.append(message)
             elif isinstance(message, msg.EnterProcess):

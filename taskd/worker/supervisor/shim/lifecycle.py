@@ -54,6 +54,7 @@ class AttemptLifecycle:
         self._timeout_at = now + self._timeout_s
         self._term_at = math.inf
         self._kill_at = math.inf
+        self._leftovers_spared_until = -math.inf
         self._has_timed_out = False
         self._has_exited = False
         self._outcome: Outcome | None = None  # overrides the outcome that follows from the exit code
@@ -83,6 +84,10 @@ class AttemptLifecycle:
         if self.stage is LifecycleStage.RUNNING and not self._has_exited:
             self.stage = LifecycleStage.STOPPING
             self._term_at = now + self._term_delay_s
+
+    def spare_leftovers(self, until: float) -> None:
+        """Postpone `leftovers_deadline` to at least `until`."""
+        self._leftovers_spared_until = max(self._leftovers_spared_until, until)
 
     def force_stop(self) -> None:
         """Kill the command immediately, and stop waiting for anything."""
@@ -157,7 +162,7 @@ class AttemptLifecycle:
         if self.stage is LifecycleStage.KILLED:
             return now
         wait_s = max(LEFTOVERS_S, self._grace_s) if self.stage is LifecycleStage.TERMINATED else LEFTOVERS_S
-        return min(now + wait_s, self._kill_at)
+        return min(max(now + wait_s, self._leftovers_spared_until), self._kill_at)
 
     def outcome(self, report: Report) -> Outcome:
         """Return the attempt's outcome, given its report."""

@@ -68,6 +68,11 @@ class AttemptTerminator:
         if self._snapshotter is not None:
             self._snapshotter.close()
 
+    def terminate_leftovers(self) -> None:
+        """Start a staged SIGTERM of the processes that outlived the main one, unless they were already signaled."""
+        if self._processes.are_alive and not self._lifecycle.last_signal:
+            self._start_staged_termination()
+
     def kill_all(self, processes: Descendants) -> None:
         """Kill `processes`, and wait up to KILL_S_MAX for them to exit."""
         deadline = time.monotonic() + KILL_S_MAX
@@ -83,12 +88,15 @@ class AttemptTerminator:
         if signal_number == signal.SIGKILL:
             self._processes.kill()
         elif self._uses_staged_termination():
-            self._termination = StagedTermination(should_hang_up=self._config.command_line.has_terminal)
-            self._termination.start(time.monotonic())
+            self._start_staged_termination()
         else:
             self._processes.terminate()
             if self._config.command_line.has_terminal:
                 self._processes.send_signal(signal.SIGHUP)  # Interactive shells ignore SIGTERM.
+
+    def _start_staged_termination(self) -> None:
+        self._termination = StagedTermination(should_hang_up=self._config.command_line.has_terminal)
+        self._termination.start(time.monotonic())
 
     def _uses_staged_termination(self) -> bool:
         """Whether SIGTERM goes to the main program before its helpers (termination.py), rather than to all together."""

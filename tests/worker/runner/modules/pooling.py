@@ -1,4 +1,4 @@
-"""A module whose pools have their workers at import, and handlers that run a saving program in them."""
+"""A module whose pools have their workers at import, and a handler that runs a saving program in them."""
 
 from __future__ import annotations
 
@@ -8,20 +8,26 @@ import subprocess
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+from joblib.externals import loky
+from programs import SAVING
+
 from taskd import task
 
-_SAVING = ["bash", "-c", "trap 'sleep 0.2; touch saved; exit' TERM; (touch started; exec sleep 1000) & wait"]
-
-EXECUTOR = ProcessPoolExecutor(1, multiprocessing.get_context("spawn"))
-EXECUTOR.submit(os.getpid).result()
+EXECUTORS = {
+    "executor": ProcessPoolExecutor(1, multiprocessing.get_context("spawn")),
+    "joblib": loky.get_reusable_executor(1, timeout=1000),
+}
+for executor in EXECUTORS.values():
+    executor.submit(os.getpid).result()
 POOL = multiprocessing.get_context("spawn").Pool(1)
 
 
-@task("save_in_executor")
-def save_in_executor(directory: Path) -> None:
-    EXECUTOR.submit(subprocess.run, _SAVING, cwd=directory).result()
-
-
 @task("save_in_pool")
-def save_in_pool(directory: Path) -> None:
-    POOL.apply(subprocess.run, (_SAVING,), {"cwd": directory})
+def save_in_pool(directory: Path, kind: str) -> None:
+    try:
+        if kind == "pool":
+            POOL.apply(subprocess.run, (SAVING,), {"cwd": directory})
+        else:
+            EXECUTORS[kind].submit(subprocess.run, SAVING, cwd=directory).result()
+    finally:
+        (directory / "saved").rename(directory / "archived")

@@ -18,6 +18,8 @@ from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import shared_memory
 from pathlib import Path
 
+from programs import SAVING
+
 from taskd import task
 
 HELPER = subprocess.Popen(["sleep", "1000"])
@@ -122,20 +124,15 @@ def wait_for_oom_score(is_high: bool) -> None:
         time.sleep(0.05)
 
 
-# Saves for longer than any wait for leftovers, and then exits as if it had succeeded.
-# The child reports the start, because a process forked after SIGTERM would run until the grace period ends.
-_SAVING = "trap 'sleep 2.5; touch saved; exit 0' TERM; (touch started; exec sleep 1000) & wait"
-
-
 @task("run_saving_program")
 def run_saving_program(directory: Path) -> None:
-    subprocess.run(["bash", "-c", _SAVING], cwd=directory, check=True)
+    subprocess.run(SAVING, cwd=directory, check=True)
     (directory / "published").touch()
 
 
 @task("run_saving_program_in_shell")
 def run_saving_program_in_shell(directory: Path) -> None:
-    subprocess.run(["sh", "-c", 'bash -c "$0"; true', _SAVING], cwd=directory, capture_output=True, check=False)
+    subprocess.run(["sh", "-c", '"$@"; true', "sh", *SAVING], cwd=directory, capture_output=True, check=False)
     (directory / "published").touch()
 
 
@@ -145,7 +142,7 @@ _LARGE_LAUNCHER = "import subprocess, sys; kept = [b'x' * 4000 for _ in range(10
 
 @task("run_saving_program_in_large_launcher")
 def run_saving_program_in_large_launcher(directory: Path) -> None:
-    subprocess.run([sys.executable, "-c", _LARGE_LAUNCHER, "bash", "-c", _SAVING], cwd=directory, check=True)
+    subprocess.run([sys.executable, "-c", _LARGE_LAUNCHER, *SAVING], cwd=directory, check=True)
 
 
 # Saves only if its helper is still running.
@@ -170,7 +167,7 @@ def run_program_with_helper(directory: Path) -> None:
 
 @task("await_saving_program")
 async def await_saving_program(directory: Path) -> None:
-    child = await asyncio.create_subprocess_exec("bash", "-c", _SAVING, cwd=directory)
+    child = await asyncio.create_subprocess_exec(*SAVING, cwd=directory)
     await child.wait()
     (directory / "published").touch()
 
