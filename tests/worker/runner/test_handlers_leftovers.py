@@ -11,7 +11,7 @@ import pytest_asyncio
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, to_milli_units
-from tests.support.handler_harness import HandlerHarness, result_of
+from tests.support.handler_harness import MODULES, HandlerHarness, result_of
 from tests.support.runner_harness import FinishedAttempt, is_alive, until
 
 MIB = 1 << 20
@@ -111,13 +111,43 @@ async def test_program_in_pool_started_at_import_saves_before_finally_block(
         assert files == {"started", "archived"}
 
 
-@pytest.mark.parametrize("kind", ["daemon", "non_daemon", "shell"])
+@pytest.mark.parametrize("type", ["save_in_worker", "save_in_worker_and_hang_on_exit", "save_in_shell"])
 async def test_program_in_worker_started_at_import_gets_grace_period(
-    tmp_path_factory: pytest.TempPathFactory, kind: str
+    tmp_path_factory: pytest.TempPathFactory, type: str
 ) -> None:
     async with HandlerHarness(tmp_path_factory.mktemp("delegating"), modules=("delegating",)) as harness:
-        files = await terminate_started_program(harness, "save_in_worker", tmp_path_factory.mktemp(kind), 60, kind=kind)
-        assert files == {"started", "saved"}
+        directory = tmp_path_factory.mktemp("saves")
+        assert await terminate_started_program(harness, type, directory, 60) == {"started", "saved"}
+
+
+async def test_queued_call_does_not_wait_for_grace_period_of_terminated_call(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    async with HandlerHarness(tmp_path_factory.mktemp("delegating"), modules=("delegating",)) as harness:
+        directory = tmp_path_factory.mktemp("saves")
+        terminated = harness.start("ignore_sigterm_in_shell", directory=str(directory))
+        queued = harness.start("do_nothing")
+        await until((directory / "started").exists)
+        harness.pool.terminate(terminated, 1000)
+        assert not harness.children  # The process is retired without waiting for its notice, which may never come.
+        assert (await harness.wait_finished(queued)).outcome is Outcome.OK
+
+        program_pid = int((directory / "pid").read_text())
+        assert is_alive(program_pid)
+        harness.pool.kill(terminated)
+        await harness.wait_finished(terminated)
+        assert not is_alive(program_pid)
+
+
+async def test_processes_of_module_get_sigterm_together_on_ordinary_exit(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    directory = tmp_path_factory.mktemp("saves")
+    async with HandlerHarness(tmp_path_factory.mktemp("delegating"), modules=("delegating",)) as harness:
+        await harness.result("start_trap_and_stubborn_server_in_shell", directory=str(directory))
+        await until(lambda: set(os.listdir(directory)) == {"trapping", "serving"})
+        await harness.pool.reload(("delegating",), [str(MODULES)])
+        await until((directory / "trapped").exists)
 
 
 async def test_subprocess_of_cancelled_async_call_is_killed(harness: HandlerHarness, tmp_path: Path) -> None:

@@ -204,8 +204,8 @@ class Child:
     def terminate(self, number: int, grace_s: float = 0.0) -> None:
         """Ask the handler process to stop the call with this sequence number, or hand it back if not yet started.
 
-        The process exits after stopping a call, and its descendants get the rest of `grace_s`. The time of the first
-        request is recorded for `has_ignored_terminate`.
+        If the process then exits, its descendants get the rest of `grace_s`. The time of the first request is recorded
+        for `has_ignored_terminate`.
         """
         self._returnable_up_to = max(self._returnable_up_to, number)
         if number not in self._terminate_requested_at:

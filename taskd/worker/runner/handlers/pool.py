@@ -355,10 +355,13 @@ class HandlerPool:
             for number, request in child.outstanding.items():
                 if request.key == key:
                     self._interrupted_calls[key] = force or self._interrupted_calls.get(key, False)
-                    if force and (
-                        child.page.last_started == number or child.has_ignored_terminate(number, TERMINATE_TIMEOUT_S)
-                    ):
+                    has_started = child.page.last_started == number
+                    if force and (has_started or child.has_ignored_terminate(number, TERMINATE_TIMEOUT_S)):
                         child.kill(number)
+                    elif has_started:  # The process will exit, but other calls must not wait out the grace period.
+                        child.request_exit()
+                        child.recall_queued()
+                        child.terminate(number, grace_s)
                     else:  # The call may start before this message arrives, so `_monitor_calls` retries.
                         child.terminate(number, grace_s)
                     return

@@ -48,13 +48,13 @@ class AttemptLifecycle:
         self.stage = LifecycleStage.RUNNING
         self.error: ErrorInfo | None = None
         self.must_stop_now = False  # The grace period has expired, or the supervisor is gone.
+        self.leftovers_spared_until = -math.inf
         self._timeout_s = timeout_s or math.inf
         self._grace_s = grace_s
         self._term_delay_s = term_delay_s
         self._timeout_at = now + self._timeout_s
         self._term_at = math.inf
         self._kill_at = math.inf
-        self._leftovers_spared_until = -math.inf
         self._has_timed_out = False
         self._has_exited = False
         self._outcome: Outcome | None = None  # overrides the outcome that follows from the exit code
@@ -87,7 +87,7 @@ class AttemptLifecycle:
 
     def spare_leftovers(self, until: float) -> None:
         """Postpone `leftovers_deadline` to at least `until`."""
-        self._leftovers_spared_until = max(self._leftovers_spared_until, until)
+        self.leftovers_spared_until = max(self.leftovers_spared_until, until)
 
     def force_stop(self) -> None:
         """Kill the command immediately, and stop waiting for anything."""
@@ -162,7 +162,7 @@ class AttemptLifecycle:
         if self.stage is LifecycleStage.KILLED:
             return now
         wait_s = max(LEFTOVERS_S, self._grace_s) if self.stage is LifecycleStage.TERMINATED else LEFTOVERS_S
-        return min(max(now + wait_s, self._leftovers_spared_until), self._kill_at)
+        return min(max(now + wait_s, self.leftovers_spared_until), self._kill_at)
 
     def outcome(self, report: Report) -> Outcome:
         """Return the attempt's outcome, given its report."""

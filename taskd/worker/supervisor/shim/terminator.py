@@ -69,9 +69,16 @@ class AttemptTerminator:
             self._snapshotter.close()
 
     def terminate_leftovers(self) -> None:
-        """Start a staged SIGTERM of the processes that outlived the main one, unless they were already signaled."""
-        if self._processes.are_alive and not self._lifecycle.last_signal:
+        """Send SIGTERM to the processes that outlived the main one, unless the attempt was already signaled.
+
+        It is staged only during a grace period. Otherwise the later rounds would come too late.
+        """
+        if not self._processes.are_alive or self._lifecycle.last_signal:
+            return
+        if time.monotonic() < self._lifecycle.leftovers_spared_until:
             self._start_staged_termination()
+        else:
+            self._processes.terminate()
 
     def kill_all(self, processes: Descendants) -> None:
         """Kill `processes`, and wait up to KILL_S_MAX for them to exit."""
