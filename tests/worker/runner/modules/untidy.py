@@ -179,13 +179,18 @@ def _save_on_sigterm(directory: Path) -> None:
         sys.exit()
 
     signal.signal(signal.SIGTERM, save)
-    (directory / "started").touch()
+    (directory / "ready").touch()
     while True:
         time.sleep(0.05)
 
 
 def _run_saving_process(process: multiprocessing.process.BaseProcess, directory: Path) -> None:
     process.start()
+    # The parent reports the start. It may still be in its at-fork hooks, where Python ignores exceptions, when the
+    # child is ready.
+    while not (directory / "ready").exists():
+        time.sleep(0.01)
+    (directory / "ready").rename(directory / "started")
     process.join()
     (directory / "published").touch()
 
