@@ -76,6 +76,7 @@ async def terminate_started_program(
     "type",
     [
         "run_saving_program",
+        "run_saving_program_and_miss_signal",
         "run_saving_program_in_shell",
         "run_saving_program_in_large_launcher",
         "await_saving_program",

@@ -59,6 +59,7 @@ TICK_S = 0.003  # The watcher's interval. A call that runs for a whole tick coun
 IDLE_TICKS_BEFORE_SLEEP = 30  # The watcher sleeps after this many idle ticks.
 OUTPUT_CHECK_TICKS = 30  # Ticks between checks of a call's output size.
 PROGRESS_TICKS = 330  # Ticks between progress reports: about one second.
+WAKE_TICKS = 30  # Ticks between attempts to wake a main thread that has not handled SIGTERM yet.
 TERMINATE_TRIES = 5  # The watcher waits this many ticks for a call that is about to start.
 MEMORY_CHECK_S = 0.1  # Interval between memory checks.
 SHUTDOWN_TIMEOUT_S = 2  # Time for atexit hooks and non-daemon threads when the process exits on its own.
@@ -97,6 +98,7 @@ class HandlerProcess:
         self._prepare(setup)
         threading.Thread(target=self._watch, name="taskd-watcher", daemon=True).start()
         signal.signal(signal.SIGTERM, self._on_term)
+        signal.signal(signal.SIGURG, lambda *_: None)  # See `_wake_main_thread`.
         # `read` returns None at the end of the stream, and an empty list while a frame is incomplete.
         for calls in filter(None, iter(CallReader(self._pool.stream).read, None)):
             self._enqueue(calls)
@@ -340,6 +342,17 @@ class HandlerProcess:
         if tick % PROGRESS_TICKS == 0:
             for fence, report in pop_progress_reports():
                 self._send_notice(ProgressReported(fence, AttemptProgress(*report).bounded()))
+        if self._term_target and tick % WAKE_TICKS == 0:
+            self._wake_main_thread()
+
+    def _wake_main_thread(self) -> None:
+        """Interrupt the main thread's system call, so that Python runs the pending SIGTERM handler.
+
+        A signal that arrives just before a blocking system call does not interrupt it. That race is likely, because the
+        watcher runs when the main thread releases the GIL. A second SIGTERM would be mistaken for an external one.
+        """
+        if signal.getsignal(signal.SIGTERM) == self._on_term:  # The application's own handler may be saving.
+            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGURG)
 
     def _handle_control(self) -> bool:
         """Handle one message from the pool. Returns False if the pool is gone."""

@@ -130,6 +130,13 @@ def run_saving_program(directory: Path) -> None:
     (directory / "published").touch()
 
 
+@task("run_saving_program_and_miss_signal")
+def run_saving_program_and_miss_signal(directory: Path) -> None:
+    """SIGTERM does not interrupt the wait, as if it had arrived just before the system call."""
+    signal.siginterrupt(signal.SIGTERM, False)
+    run_saving_program(directory)
+
+
 @task("run_saving_program_in_shell")
 def run_saving_program_in_shell(directory: Path) -> None:
     subprocess.run(["sh", "-c", '"$@"; true', "sh", *SAVING], cwd=directory, capture_output=True, check=False)
