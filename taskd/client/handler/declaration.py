@@ -19,6 +19,7 @@ import inspect
 import math
 import sys
 import time
+from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import cached_property, partial
@@ -297,7 +298,7 @@ class Handler:
 
 
 def _reject_positional(type: str, function: Callable[..., Any]) -> None:
-    for name, parameter in inspect.signature(function).parameters.items():
+    for name, parameter in inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.items():
         if parameter.kind in (parameter.POSITIONAL_ONLY, parameter.VAR_POSITIONAL):
             raise HandlerError(f"{type}: params are passed by name, so {name!r} cannot be positional only")
 

@@ -9,6 +9,7 @@ import dataclasses
 import inspect
 import types
 import typing
+from annotationlib import Format
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
@@ -43,7 +44,7 @@ class Parameters:
         self._takes_params = takes_params
         self._named: dict[str, _Parameter] = {}
         self._extra_reader: HintReader | None = None  # reads the values for **keywords, if the function has them
-        declared = list(inspect.signature(function).parameters.values())
+        declared = list(inspect.signature(function, annotation_format=Format.FORWARDREF).parameters.values())
         if takes_params:
             params_reader = _parameters_for(function, declared[0])[0].reader if declared else HintReader(Any)
             readers = [params_reader]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, cast
@@ -74,7 +75,7 @@ class TaskSubmitter(Generic[Arguments]):
 
     def _params(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Map the arguments to their names. Defaults are omitted, so that those in the worker's code apply."""
-        signature = inspect.signature(self._function)
+        signature = inspect.signature(self._function, annotation_format=Format.FORWARDREF)
         try:
             bound = signature.bind(*args, **kwargs)
         except TypeError as error:

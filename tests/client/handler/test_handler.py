@@ -18,7 +18,7 @@ from taskd.client.handler import Current, HandlerError, TaskHandler, current, ta
 from taskd.client.handler import declaration as handler_module
 from taskd.client.handler.declaration import Handler, load
 from taskd.client.handler.hints import InvalidParams
-from taskd.testing import TaskInTest, as_task
+from taskd.testing import TaskInTest, as_task, recorded_tasks
 
 
 @pytest.fixture(autouse=True)
@@ -331,9 +331,10 @@ def test_params_of_wrapped_function_are_validated_against_its_type_hints() -> No
     assert "width" in validation_error(make_handler(wrapper), {"path": "a", "width": "wide"})
 
 
-def test_handler_with_unresolvable_type_hint_does_not_stop_others_from_loading(tmp_path: Path) -> None:
+@pytest.mark.parametrize("header", ["", "from __future__ import annotations"], ids=["deferred", "strings"])
+def test_handler_with_unresolvable_type_hint_does_not_stop_others_from_loading(tmp_path: Path, header: str) -> None:
     (tmp_path / "hinted.py").write_text(
-        "from __future__ import annotations\n"
+        f"{header}\n"
         "import dataclasses, typing\n"
         "from taskd import task\n"
         "if typing.TYPE_CHECKING:\n    from decimal import Decimal\n"
@@ -344,6 +345,9 @@ def test_handler_with_unresolvable_type_hint_does_not_stop_others_from_loading(t
     handlers, problems = load_from(tmp_path, "hinted")
     assert set(handlers) == {"hinted.size"}
     assert call_handler(handlers["hinted.size"], {"job": {"size": 3}}) == 3
+    with recorded_tasks() as tasks:
+        handlers["hinted.size"].function.submit({"size": 3})
+    assert tasks.run() == [3]
     assert list(map(str, problems)) == [
         "handler hinted.twice: UnusableHint: `amount: Decimal` cannot be used: name 'Decimal' is not defined. "
         "Import or define it at the top of the module, not under `if TYPE_CHECKING:`"
