@@ -176,6 +176,7 @@ def limits_page() -> Iterator[str]:
     sections = {
         "Per task": [
             ("parameters of a handler or an HTTP call", format_size(spec.PARAMS_BYTES_MAX)),
+            ("nesting depth of the parameters", size_limits.PARAMS_DEPTH_MAX),
             ("the result, as JSON", format_size(spec.RESULT_BYTES_MAX)),
             ("nesting depth of the result", size_limits.RESULT_DEPTH_MAX),
             ("result, error and output tail of one attempt", format_size(size_limits.REPORT_BYTES_MAX)),

@@ -157,6 +157,12 @@ async def test_too_deeply_nested_items_are_rejected(service: FakeService) -> Non
     assert (await submit_rejected(service, {"type": "sim", "array": {"packed": [deep]}}))[0] == 400
 
 
+async def test_depth_of_every_item_is_limited(service: FakeService) -> None:
+    deep = b64encode(zlib.compress(b'[{},{"a":' + b"[" * 512 + b"]" * 512 + b"},{}]")).decode()
+    status, _, message = await submit_rejected(service, {"type": "sim", "array": {"packed": [deep]}})
+    assert (status, message) == (400, "item 2 may have at most 512 levels of lists and objects")
+
+
 async def test_array_items_are_validated_as_handler_params(service: FakeService) -> None:
     service.wrong_params["resize"] = "width is missing"
     task = {"type": "resize", "array": {"items": [{}]}}

@@ -543,7 +543,7 @@ def trusts_any_report(patch: Patch) -> None:
 @mutant
 def overlooks_the_depth_of_results(patch: Patch) -> None:
     """Results are limited by size but not by nesting depth."""
-    patch.set(bounds_module, "_is_too_deep", lambda json: False)
+    patch.set(bounds_module, "exceeds_depth", lambda json, depth_max: False)
 
 
 @mutant

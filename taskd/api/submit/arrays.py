@@ -20,9 +20,11 @@ from taskd.core.events import NewTask
 from taskd.core.tasks import arrays
 from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, BLOCK_BYTES_MAX, BLOCK_ITEMS
 from taskd.core.tasks.job_numbers import SLURM_JOB
+from taskd.core.tasks.size_limits import PARAMS_DEPTH_MAX
 from taskd.core.tasks.spec import ArraySpec, TaskSpec, encode
 from taskd.errors import InvalidRequest, TooLarge
 from taskd.schema.tasks import ArrayRequest, Submission
+from taskd.util.formats.json_depth import exceeds_depth
 from taskd.util.formats.limits import ARRAY_TASKS_MAX, ITEMS_BYTES_MAX
 from taskd.util.formats.placeholders import (
     ITEM_BRACES,
@@ -275,6 +277,9 @@ async def _pack_items(requested: ArrayRequest, spec: TaskSpec, repeats: int) -> 
             count += 1
             if not is_valid(item) or len(item) > item_bytes_max or b"\\u0000" in item:
                 text = f"item {count} must be {expected} of at most {item_bytes_max} bytes, without NUL characters"
+                raise InvalidRequest(text, field=field)
+            if exceeds_depth(item, PARAMS_DEPTH_MAX):
+                text = f"item {count} may have at most {PARAMS_DEPTH_MAX} levels of lists and objects"
                 raise InvalidRequest(text, field=field)
             try:
                 msgspec.json.decode(item)  # The leader decodes it much later, when it can no longer reject it.

@@ -38,7 +38,7 @@ from taskd.core.tasks.constraints import (
     parse,
     parse_submitted,
 )
-from taskd.core.tasks.size_limits import check_spec_size
+from taskd.core.tasks.size_limits import PARAMS_DEPTH_MAX, check_spec_size
 from taskd.core.tasks.spec import (
     MILLI_PER_UNIT,
     NOTIFY,
@@ -56,6 +56,7 @@ from taskd.core.tasks.spec import (
 from taskd.errors import InvalidRequest, TaskdError, TooLarge
 from taskd.protocol.messages import Role
 from taskd.schema.tasks import CONSTRAINTS_MAX, BackoffRequest, RetryRequest, Submission
+from taskd.util.formats.json_depth import exceeds_depth
 from taskd.util.formats.limits import DURATION_S_MAX
 from taskd.util.formats.notify_address import check_address_syntax
 from taskd.util.formats.sizes import parse_size_bytes
@@ -263,6 +264,9 @@ def _validated_spec(task: Submission, owner: str, origin: Role, now_utc: float, 
             raise TooLarge(
                 f"params are too large: {len(params)} bytes (the limit is {PARAMS_BYTES_MAX})", field="params"
             )
+        if exceeds_depth(params, PARAMS_DEPTH_MAX):
+            text = f"params may have at most {PARAMS_DEPTH_MAX} levels of lists and objects"
+            raise InvalidRequest(text, field="params")
         if task_type == "http":
             http = _validated_http_call(task)
             if http.method in _METHODS_WITHOUT_BODY:

@@ -11,8 +11,6 @@ written whole.
 
 from __future__ import annotations
 
-from itertools import accumulate
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (
@@ -28,17 +26,18 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import TooLarge
 from taskd.protocol.messages import AttemptEnded, AttemptStarted
+from taskd.util.formats.json_depth import exceeds_depth
 from taskd.util.formats.limits import TIMESTAMP_MAX
 
 SPEC_BYTES_MAX = 4 << 20
 ARRAY_SPEC_BYTES_MAX = 14 << 20  # An array holds its tasks' items, but has no attempts.
 REPORT_BYTES_MAX = 2 << 20  # Enough for a maximum-size result, error, two tails and inline files.
-RESULT_DEPTH_MAX = 200  # Nested lists and objects. Python's JSON parsers fail at 1000, minus the caller's stack depth.
+# Levels of lists and objects. Recursive Python code fails at 1000, minus the caller's stack depth.
+PARAMS_DEPTH_MAX = 512
+RESULT_DEPTH_MAX = 200
 RECORD_BYTES_MAX = 8 << 20
 
 _OUTCOMES = frozenset(Outcome)
-_DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes: one level down, one level up.
-_NOT_STRUCTURE = bytes(byte for byte in range(256) if byte not in b'"[]{}')
 
 
 # -- Specs -------------------------------------------------------------------------------------------------------------
@@ -99,24 +98,12 @@ def _substitute_report(data: bytes) -> bytes | None:
     result = report.result
     if len(result) > RESULT_BYTES_MAX:
         message = f"the result is too large: {len(result)} bytes of JSON (the limit is {RESULT_BYTES_MAX})"
-    elif len(result) > RESULT_DEPTH_MAX and _is_too_deep(result):
+    elif exceeds_depth(result, RESULT_DEPTH_MAX):
         message = f"the result has more than {RESULT_DEPTH_MAX} levels of lists and objects"
     else:
         return None
     without_result = encode(replace(report, result=b"", error=ErrorInfo("ResultTooLarge", message)))
     return _substitute_report(without_result) or without_result  # The new error may itself exceed the limit.
-
-
-def _is_too_deep(json: bytes) -> bool:
-    """Whether a JSON text is nested too deeply. A decoder cannot tell, because its limit depends on the stack depth."""
-    if json.count(b"[") + json.count(b"{") <= RESULT_DEPTH_MAX:
-        return False
-    # Drop escapes, keep only quotes and brackets, and turn each bracket into +1 or -1.
-    structure = json.replace(b"\\\\", b"").replace(b'\\"', b"").translate(_DEPTH_CHANGES, _NOT_STRUCTURE)
-    # Every second piece between quotes is the inside of a string.
-    outside_strings = b"".join(structure.replace(b'""', b"").split(b'"')[::2])
-    # The running sum is the depth.
-    return max(accumulate(memoryview(outside_strings).cast("b")), default=0) > RESULT_DEPTH_MAX
 
 
 # -- Records -----------------------------------------------------------------------------------------------------------
