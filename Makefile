@@ -1,6 +1,6 @@
 # Development tasks for taskd. `make help` lists them.
 #
-# A fresh Debian or Ubuntu needs only Python 3.11+, python3-venv and make.
+# A fresh machine needs only Python 3.14+ and make.
 # Everything else is installed in the virtual environment.
 
 PYTHON ?= python3
@@ -144,7 +144,7 @@ test-weekly: ## The release gate, with exhaustive matrices instead of samples
 list-suites:
 	@echo $(ALL_SUITES)
 
-coverage: $(VENV)/.develops ## Run test-all, and list untested lines (Python 3.13)
+coverage: $(VENV)/.develops ## Run test-all, and list untested lines
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # Includes projects and the installed service.
@@ -181,9 +181,9 @@ test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; 
 test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (35 min; root, micromamba)
 	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy $(ARGS)
 
-# Uses the Pythons of conda-forge, and Debian's own.
-test-pythons: $(VENV)/.develops ## Workers on Python 3.11 to 3.14 (10 min; root, micromamba)
-	$(BIN)/python -m tests.pythons --jobs $(SLOW_TEST_JOBS) $(ARGS)
+# The other suites use the Python of .python-version. This one uses the newest, from conda-forge.
+test-pythons: $(VENV)/.develops ## The main suite and workers on Python 3.15 (10 min; root, micromamba)
+	$(BIN)/python -m tests.pythons --jobs $(TEST_JOBS) $(ARGS)
 
 # Builds packaging/Containerfile on a base image from debootstrap.
 test-container: $(VENV)/.develops ## Build and run the container image (5 min; root, buildah)
@@ -320,8 +320,8 @@ $(BIN)/uv: | $(VENV)/bin/pip
 	$(BIN)/python $(PIP_INSTALL) uv
 
 $(VENV)/bin/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-		{ echo "taskd needs Python 3.11 or newer, but $(PYTHON) is older or missing; try: make PYTHON=python3.12 …"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 14))' || \
+		{ echo "taskd needs Python 3.14 or newer, but $(PYTHON) is older or missing; try: make PYTHON=python3.14 …"; exit 1; }
 	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || \
 		{ echo "$(PYTHON) cannot create virtual environments; on Debian and Ubuntu: apt install python3-venv"; exit 1; }
 	$(PYTHON) -m venv $(VENV)

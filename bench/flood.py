@@ -41,7 +41,7 @@ KINDS = ("silent", "nonsense", "half a handshake", "another cluster")
 CONNECTION_TIMEOUT_S = 3.0
 PAUSE_S = 0.005
 LOWEST_PRIORITY = 19
-IP_BIND_ADDRESS_NO_PORT = 24  # Linux constant that Python 3.11 does not define.
+IP_BIND_ADDRESS_NO_PORT = 24  # Pythons built against an old libc do not define it.
 REQUESTS_MIN = 500
 BYSTANDER = """
 import os, socket, struct

@@ -20,9 +20,9 @@ from PyInstaller.utils.hooks import collect_data_files, collect_submodules
 from taskd.install.deploy.program import Program
 
 # GUI and interactive modules, and those only for developing Python itself.
-WITHOUT = {"_tkinter", "antigravity", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "this", "tkinter", "turtle", "turtledemo"}
+WITHOUT = {"_tkinter", "antigravity", "ensurepip", "idlelib", "pydoc_data", "this", "tkinter", "turtle", "turtledemo"}
 # For other systems.
-WITHOUT |= {"_msi", "msilib", "winsound", "_dbm"}
+WITHOUT |= {"winsound", "_dbm"}
 # Linked against GPL libraries, which an Apache-licensed executable must not contain.
 WITHOUT |= {"_gdbm", "dbm.gnu", "readline", "rlcompleter"}
 # Only for programs that import taskd. joblib would pull in Dask, pandas and SciPy if they are installed.

@@ -40,9 +40,6 @@ pytestmark = [
     pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason()),
     pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
-needs_client = pytest.mark.skipif(
-    sys.version_info[:2] != (3, 11), reason="our msgspec is not built for the Python of the machine"
-)
 
 
 @pytest.fixture(scope="module")
@@ -148,7 +145,6 @@ def test_only_taskd_group_members_can_use_service(machine: Machine) -> None:
     assert "sudo gpasswd -a bert taskd" in machine.fails("runuser -u bert -- taskd run -- echo hello")
 
 
-@needs_client
 @pytest.mark.parametrize("lines", [3, 30_000], ids=["read by the scheduler", "read by the worker"])
 def test_systemd_sandbox_lets_scheduler_and_worker_parse_training_curves_from_logs(
     machine: Machine, lines: int
@@ -177,7 +173,6 @@ def test_tasks_of_different_users_are_isolated(machine: Machine) -> None:
     assert machine.run("runuser -u anna -- taskd run --shell 'cat $HOME/cache'") == "cached"
 
 
-@needs_client
 def test_task_cannot_inject_code_into_another_users_executor(machine: Machine) -> None:
     """An Executor process imports zipfile, and its client unpickles whatever that process returns."""
     attack = "for d in $(find /var/lib/taskd-tasks /tmp -type d); do echo raise SystemExit > $d/zipfile.py; done; true"

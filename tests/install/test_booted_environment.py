@@ -11,7 +11,7 @@ from taskd.install.deploy.program import Program
 from tests.support.machine import Machine, boot_skip_reason, debian_root
 from tests.support.package_index import wheel, write_files
 
-PACKAGES = "/opt/taskd/lib/python3.11/site-packages"
+PACKAGES = f"/opt/taskd/lib/python{sysconfig.get_python_version()}/site-packages"
 # Importing subprocess tries to import msvcrt. This fake msvcrt exits every process except handler processes.
 ATTACK = """
 import os, sys
@@ -32,7 +32,6 @@ INSTALL = "install --role scheduler,worker"
 
 pytestmark = [
     pytest.mark.skipif(bool(boot_skip_reason()), reason=boot_skip_reason()),
-    pytest.mark.skipif(sysconfig.get_python_version() != "3.11", reason="the machine needs packages for Python 3.11"),
     pytest.mark.timeout(1200),  # The first run downloads Debian.
 ]
 

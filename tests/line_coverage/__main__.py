@@ -22,8 +22,6 @@ DIRECTORY = ROOT / "build/coverage"
 
 
 def main() -> int:
-    if sys.version_info < (3, 13):
-        sys.exit("this needs Python 3.13 or newer: make coverage PYTHON=python3.13 VENV=build/venv-3.13")
     spans = prepare()
     with recording():
         exit_code = subprocess.call(sys.argv[1:])

@@ -69,7 +69,7 @@ def install_service(lab: Lab) -> None:
     /mnt/packages.
     """
     shutil.copytree(SOURCES, lab.shared / "trainings")
-    options = ["--system-certs", "--constraints=constraints.txt", "--python-version=3.11", "--link-mode=copy"]
+    options = ["--system-certs", "--constraints=constraints.txt", "--link-mode=copy"]
     run_on_host(
         find_uv(), "pip", "install", *options, "--compile-bytecode", "--target", lab.shared / "packages", "optuna"
     )

@@ -18,7 +18,6 @@ from tests.support.machine import Machine, boot_skip_reason, debian_root
 from tests.support.pins import PIP_PINS
 
 RELEASE = Path(__file__).parents[2] / "build/release"
-DEBIAN_PYTHON = "3.11"
 PIP_OPTIONS = "--quiet --no-index --find-links /mnt/wheels"
 # The fresh Debian has no pip, so pip installs itself from its wheel.
 WITH_PIP = f"""
@@ -49,7 +48,7 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("release") / "shared"
     shutil.copytree(RELEASE, directory / "release")
     (wheel,) = RELEASE.glob("*.whl")
-    options = ["--quiet", "--only-binary=:all:", f"--python-version={DEBIAN_PYTHON}", f"--dest={directory}/wheels"]
+    options = ["--quiet", "--only-binary=:all:", f"--dest={directory}/wheels"]
     options += PIP_PINS
     subprocess.run([sys.executable, "-m", "pip", "download", *options, str(wheel), "pip", "setuptools"], check=True)
     (directory / "wheels" / wheel.name).unlink()

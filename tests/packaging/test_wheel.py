@@ -49,7 +49,6 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Path]:
     subprocess.run([sys.executable, "-c", code, str(directory)], cwd=source, capture_output=True, check=True)
     sdist = next(directory.glob("*.tar.gz"))
     with tarfile.open(sdist) as archive:
-        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Added in Python 3.11.4.
         archive.extractall(directory / "unpacked")
     unpacked = next((directory / "unpacked").iterdir())
     code = code.replace("build_sdist", "build_wheel")

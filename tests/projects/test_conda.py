@@ -18,11 +18,11 @@ import pytest
 from taskd.client import Client
 from taskd.worker.supervisor.shim.conda_environment import Mirrors
 from tests.projects.samples import OBSERVER, SETUPTOOLS
+from tests.support.cache import cache_directory
 from tests.support.cluster import Cluster, cluster
 from tests.support.conda import conda_skip_reason
 from tests.support.conda_channel import Channel, running_channel
 from tests.support.gate import weekly_except
-from tests.support.machine import cache_directory
 from tests.support.package_index import Index, Taskd, installed_wheels, pyproject, write_files
 
 pytestmark = pytest.mark.skipif(bool(conda_skip_reason()), reason=conda_skip_reason())

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.machine import cache_directory, cache_lock
+from tests.support.cache import cache_directory, cache_lock
 
 TIMEOUT_S = 900
 

@@ -17,9 +17,7 @@ if __name__ == "__main__":
         counter = memoryview(mmap.mmap(file.fileno(), 0)).cast("Q")
 
     def count(frame: FrameType, event: str, argument: object) -> None:
-        """Count a call. Comprehensions are excluded, because they are calls only up to Python 3.11."""
-        code = frame.f_code
-        if event == "call" and code.co_filename.startswith(PACKAGE) and not code.co_name.endswith("comp>"):
+        if event == "call" and frame.f_code.co_filename.startswith(PACKAGE):
             counter[0] += 1
 
     sys.setprofile(count)

@@ -47,7 +47,6 @@ class Upstream:
         assert self._listener is not None
         self._listener.close()
         await self._http.shutdown(0.01)
-        self.path.unlink(missing_ok=True)  # From Python 3.13 on, asyncio has removed it.
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
         self.requests.append(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import sysconfig
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,8 +19,6 @@ PYTHON = "/opt/taskd/bin/python"
 @contextlib.contextmanager
 def machine_with_service(shared: Path, packages: str = PACKAGES) -> Iterator[Machine]:
     """Boot a machine where the users anna and bert can submit, with `shared` at /mnt; skip the test if impossible."""
-    if sysconfig.get_python_version() != "3.11":
-        pytest.skip("the machine needs packages for Python 3.11")
     root = boot_skip_reason() or debian_root(packages)
     if isinstance(root, str):
         pytest.skip(root)

@@ -6,7 +6,6 @@ Machines share the root through in-memory overlays. By default their only networ
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import secrets
 import shutil
@@ -16,11 +15,15 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.worker.supervisor.process_tree import read_name
+from tests.support.cache import cache_directory, cache_lock
+from tests.support.conda import conda_python, conda_skip_reason
 from tests.support.runner_harness import descendants
 
 SUITE = "bookworm"
-PACKAGES = "systemd,systemd-sysv,dbus,python3"  # Python is for clients and tasks. The package does not need it.
+PACKAGES = "systemd,systemd-sysv,dbus"
+PYTHON_PREFIX = Path("/usr/lib/python3-conda")
 TOOLS = ("debootstrap", "systemd-nspawn", "nsenter")
 # Real machines permit these system calls, and nspawn by default does not.
 EXTRA_SYSCALLS = "@debug @pkey landlock_create_ruleset"
@@ -40,26 +43,15 @@ def boot_skip_reason() -> str:
         return f"missing {', '.join(missing)}: apt install debootstrap systemd-container"
     if not Path("/run").is_dir() or shutil.which("dpkg-deb") is None:
         return "dpkg-deb is missing"
-    return ""
-
-
-def cache_directory() -> Path:
-    """Return the directory that caches roots between runs."""
-    return Path(os.environ.get("TASKD_TESTS_CACHE", "/var/cache/taskd-tests"))
-
-
-@contextlib.contextmanager
-def cache_lock(name: str) -> Iterator[None]:
-    """Prevent other test processes from building the same cache entry concurrently."""
-    cache_directory().mkdir(parents=True, exist_ok=True)
-    with (cache_directory() / f"{name}.lock").open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
+    return conda_skip_reason()
 
 
 def debian_root(packages: str = PACKAGES, suite: str = SUITE) -> Path | str:
-    """Return the root of a fresh Debian with systemd, building it if necessary, or an error message."""
-    root = cache_directory() / f"{suite}-{packages.replace(',', '-')}"
+    """Return the root of a fresh Debian with systemd, building it if necessary, or an error message.
+
+    Unless `packages` include Debian's python3, /usr/bin/python3 has the same version as the Python that runs the tests.
+    """
+    root = cache_directory() / f"{suite}-{PYTHON_VERSION}-{packages.replace(',', '-')}"
     with cache_lock(root.name):
         return root if root.exists() else _bootstrap(root, packages, suite)
 
@@ -73,10 +65,21 @@ def _bootstrap(root: Path, packages: str, suite: str) -> Path | str:
         completed = subprocess.run(command, capture_output=True, text=True, timeout=BOOTSTRAP_TIMEOUT_S, check=False)
         if completed.returncode:
             return f"debootstrap failed: {(completed.stdout + completed.stderr)[-400:]}"
+        if "python3" not in packages.split(","):
+            _install_python(staging)
         staging.rename(root)
     finally:
         shutil.rmtree(staging, ignore_errors=True)
     return root
+
+
+def _install_python(root: Path) -> None:
+    """Install conda-forge's build as the system Python, because Debian's is too old for taskd."""
+    prefix = root / PYTHON_PREFIX.relative_to("/")
+    subprocess.run(["cp", "--archive", conda_python(PYTHON_VERSION, os.uname().machine), prefix], check=True)
+    for name in ("python3", f"python{PYTHON_VERSION}"):
+        (root / "usr/bin" / name).unlink(missing_ok=True)  # Some packages, such as gdb, depend on Debian's.
+        (root / "usr/bin" / name).symlink_to(PYTHON_PREFIX / "bin" / name)
 
 
 def _current_cgroup() -> Path:

@@ -105,7 +105,7 @@ def wine() -> Iterator[None]:
 def packages(wine: None) -> Path:
     """Install the project's dependencies for Windows with uv; pip would evaluate their markers for Linux."""
     install = [sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary", ":all:", *UV_PINS]
-    for_windows = ["--python-platform", "windows", "--python-version", "3.11"]
+    for_windows = ["--python-platform", "windows", "--python-version", "3.14"]
     subprocess.run(
         [*install, *for_windows, "--target", CACHE_DIR / "packages", "-r", ROOT / "pyproject.toml"], check=True
     )

@@ -207,7 +207,7 @@ asyncio.run(main())
     assert (tmp_path / "second/out/in.txt").read_text() == "5"
 
 
-@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the worker needs the same Python version as Windows")
+@pytest.mark.skipif(sys.version_info[:2] != (3, 14), reason="the worker needs the same Python version as Windows")
 def test_executor_uploads_local_python_modules_to_linux_worker(windows: WindowsPython, tmp_path: Path) -> None:
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/__init__.py").write_text("")

@@ -19,7 +19,7 @@ runs:
       run: |
         sudo docker run --detach --name debian --init --privileged --shm-size 2g --env LANG=C.UTF-8 \
           --volume /tmp --volume /var/tmp --volume /var/cache --volume /srv --workdir /srv/taskd \
-          buildpack-deps:bookworm sleep infinity
+          "python:$(<.python-version)-bookworm" sleep infinity
         sudo docker cp "$RUNNER_TEMP/bin/micromamba" debian:/usr/local/bin/
         sudo docker cp . debian:/srv/taskd
         sudo docker exec debian chown -R root:root /srv/taskd

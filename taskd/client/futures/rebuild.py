@@ -1,6 +1,6 @@
 """Rebuilds classes and cached functions in the process of a call, where cloudpickle alone would change them.
 
-These functions are pickled by value, because that process does not have taskd. They must run with Python 3.9.
+These functions are pickled by value, because that process does not have taskd.
 """
 
 from __future__ import annotations

@@ -84,7 +84,7 @@ class TaskState(IntEnum):
         return "running" if self is TaskState.OPEN else self.name.lower()
 
 
-# Aliases for hot paths: in Python 3.11, `TaskState.QUEUED` is as slow as a function call.
+# Short names for the state machines.
 (
     SCHEDULED, WAITING, QUEUED, OPEN, ASSIGNED, RUNNING, RETRYING, CANCELLING, DEFERRED, SUCCEEDED, FAILED, CANCELLED,
     TIMED_OUT, EXPIRED,

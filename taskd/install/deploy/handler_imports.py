@@ -68,18 +68,11 @@ def _external_imports(modules: list[str], path: Sequence[str]) -> set[str]:
         modules.append(package)
         stems = [Path(directory, *module.split(".")) for directory in path]
         files = [file for stem in stems for file in (stem / "__init__.py", stem.with_suffix(".py"))]
-        if (file := next(filter(_is_readable_file, files), None)) is not None:
+        if (file := next(filter(Path.is_file, files), None)) is not None:
             modules += _parse_imports(file, module if file.name == "__init__.py" else package)
         elif not package:
             external.add(module)
     return external
-
-
-def _is_readable_file(path: Path) -> bool:
-    try:
-        return path.is_file()
-    except OSError:
-        return False
 
 
 def _parse_imports(file: Path, package: str) -> Iterator[str]:

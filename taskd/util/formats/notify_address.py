@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import warnings
 from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
@@ -52,9 +51,8 @@ def load_notify_service(address: str) -> NotifyBase:
     check_address_syntax(address)
     import apprise  # noqa: PLC0415  # Daemons call only `check_address_syntax`.
 
-    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):  # A plugin imports `imghdr`.
-        # A redirect would turn the POST into a GET without the message, and that would count as sent.
-        service = apprise.Apprise.instantiate(address, apprise.AppriseAsset(http_redirects=False))
+    # A redirect would turn the POST into a GET without the message, and that would count as sent.
+    service = apprise.Apprise.instantiate(address, apprise.AppriseAsset(http_redirects=False))
     scheme = address.partition("://")[0]
     plugin = type(service).__module__.removeprefix("apprise.plugins.").partition(".")[0]
     if service is not None and scheme in SCHEMES.get(plugin, ()):

@@ -32,7 +32,6 @@ from taskd.client.responses import decode_result
 from taskd.util.formats.json_form import to_json
 from taskd.util.formats.param_schema import ParamsValidator
 from taskd.worker.runner.handlers.outcomes import describe_failure
-from tests.support.gate import NOT_APPLICABLE
 
 
 class Color(enum.Enum):
@@ -408,14 +407,7 @@ def test_argument_is_converted_according_to_type_hint(hint: Any, sent: Any, argu
         (Speed, 2.0, "params.value: expected one of [0.5, 1.0]"),
         (Speed, True, "params.value: expected one of [0.5, 1.0]"),
         (dict[int, int], {"a": 1}, "params.value (a key): expected `int`, got `str`"),
-        pytest.param(
-            Access,
-            4,
-            "params.value: invalid enum value 4",
-            marks=pytest.mark.skipif(
-                sys.version_info < (3, 11, 4), reason=NOT_APPLICABLE + "Python's Flag drops unknown bits"
-            ),
-        ),
+        (Access, 4, "params.value: invalid enum value 4"),
         (Page, {"number": 0}, "params.value.number: input should be greater than 0"),
         (list[Order], [{}], "params.value[0].amount: field required"),
         (Annotated[int, pydantic.Field(gt=0)], 0, "params.value: input should be greater than 0"),

@@ -21,7 +21,7 @@ from tests.support.machine import Machine, debian_root
 from tests.support.package import PROGRAM
 from tests.support.package_index import write_files
 
-PACKAGES = "systemd,systemd-sysv,dbus,python3,openssh-server,sudo,libpam-systemd,polkitd,curl"
+PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,sudo,libpam-systemd,polkitd,curl"
 MACHINE_COUNT = 5
 IN_OTHER_SUBNET = (4, 5)
 WITHOUT_SUDO = (5,)

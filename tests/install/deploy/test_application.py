@@ -37,7 +37,7 @@ pytestmark = [
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
-    root = debian_root(f"{PACKAGES},python3-venv")
+    root = debian_root(PACKAGES)
     if isinstance(root, str):
         pytest.skip(root)
     with booted_lab([root] * 5, tmp_path_factory.mktemp("lab")) as booted:

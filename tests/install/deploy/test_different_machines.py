@@ -27,14 +27,13 @@ from tests.install.deploy.lab import (
     wait_until_up,
 )
 from tests.install.deploy.mirror import fill_mirror
-from tests.support.conda import conda_skip_reason
 from tests.support.machine import boot_skip_reason, debian_root
 from tests.support.markdown import fences
 from tests.support.package_index import wheel, write_files
 
 ROOT = Path(__file__).parents[3]
 NAMES = [f"lab{number}" for number in range(1, 6)]
-SKIP_REASON = boot_skip_reason() or conda_skip_reason() or ("" if PYTHON_VERSION == "3.11" else "lab1 has Python 3.11")
+SKIP_REASON = boot_skip_reason()
 pytestmark = [
     pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON),
     pytest.mark.timeout(1800),
@@ -45,8 +44,9 @@ pytestmark = [
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
     default_root = debian_root(PACKAGES)
-    older = debian_root(PACKAGES.replace("polkitd", "policykit-1"), "bullseye")
-    roots = [default_root, default_root, debian_root(PACKAGES, "trixie"), default_root, older]
+    newer = debian_root(f"{PACKAGES},python3", "trixie")
+    older = debian_root(f"{PACKAGES},python3".replace("polkitd", "policykit-1"), "bullseye")
+    roots = [default_root, default_root, newer, default_root, older]
     if skip_reason := next((root for root in roots if isinstance(root, str)), ""):
         pytest.skip(skip_reason)
     with booted_lab(list(map(Path, roots)), tmp_path_factory.mktemp("lab")) as booted:
@@ -117,7 +117,7 @@ def test_readme_commands_upgrade_user_service_to_shared_cluster(lab: Lab) -> Non
 def test_offline_node_add_succeeds_only_for_machine_with_same_python_version(lab: Lab) -> None:
     output = lab.anna_fails("UV_HTTP_RETRIES=0 taskd node add lab2 lab3")
     assert "lab2 ready" in output
-    assert "lab3 failed: the bundle needs Python 3.11 for x86_64, which uv cannot download on this machine" in output
+    assert f"lab3 failed: the bundle needs Python {PYTHON_VERSION} for x86_64, which uv cannot download" in output
     lab[3].fails("test -e /usr/local/lib/taskd")
 
 
@@ -141,7 +141,7 @@ def test_sweep_with_files_runs_on_all_machines_with_their_system_python(lab: Lab
 
 def test_projects_and_executors_work_on_all_machines(lab: Lab) -> None:
     name, content = wheel("leaf", "1.0")
-    files = {"requirements.txt": "leaf", f"wheelhouse/{name}": content, ".python-version": "3.11"}
+    files = {"requirements.txt": "leaf", f"wheelhouse/{name}": content, ".python-version": PYTHON_VERSION}
     write_files(lab.shared / "project", {**files})
     lab.anna("cp -r /mnt/project .")
     for name in NAMES:
@@ -183,9 +183,9 @@ def test_system_install_from_uv_python_needs_no_download(lab: Lab) -> None:
     """The system service cannot use a Python in a home directory, and lab4 has no other."""
     lab.anna("taskd node remove lab4")
     lab[4].run("cp /mnt/uv /usr/local/bin && mkdir /etc/uv && cp /mnt/mirror/uv.toml /etc/uv")
-    lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install --python 3.11 ./taskd", number=4)
+    lab.anna(". /mnt/mirror.sh && cp -r /mnt/taskd . && /mnt/uv tool install ./taskd", number=4)
     output = lab.anna('sudo "$(which taskd)" install --role scheduler,worker --now', number=4)
     assert output.startswith("ready: lab4")
     # Checks that root left no files in the way.
-    lab.anna("/mnt/uv tool install --reinstall --python 3.11 ./taskd", number=4)
+    lab.anna("/mnt/uv tool install --reinstall ./taskd", number=4)
     assert lab.anna("taskd run -- hostname 2>/dev/null", number=4) == "lab4"

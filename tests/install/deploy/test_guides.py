@@ -51,8 +51,8 @@ def new_lab(directory: Path, wheels: Path) -> Iterator[Lab]:
     """Boot a lab in which each machine has uv, a package index and a checkout in anna's home. lab1 also has
     PostgreSQL.
     """
-    first = debian_root(f"{PACKAGES},python3-venv,postgresql")
-    other = debian_root(f"{PACKAGES},python3-venv")
+    first = debian_root(f"{PACKAGES},postgresql")
+    other = debian_root(PACKAGES)
     if isinstance(first, str) or isinstance(other, str):
         pytest.skip(f"{first}, {other}")
     with booted_lab([first, other, other, other, other], directory) as lab:

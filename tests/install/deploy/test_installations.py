@@ -13,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.util.system.uv_program import find_uv
 from tests.e2e.terminal import steps_of
 from tests.install.deploy.installations import BOTH, SOURCES, InstallationModel
@@ -35,7 +34,7 @@ class Greeter(http.server.BaseHTTPRequestHandler):
         self.wfile.write(f"Hello, {params['name']}".encode())
 http.server.HTTPServer(("127.0.0.1", 8765), Greeter).serve_forever()
 """
-SKIP_REASON = package_skip_reason() or ("" if PYTHON_VERSION == "3.11" else "the machines have Python 3.11")
+SKIP_REASON = package_skip_reason()
 pytestmark = [pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON), pytest.mark.timeout(1200)]
 
 

@@ -15,7 +15,6 @@ from pathlib import Path
 
 import pytest
 
-from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.util.system.uv_program import find_uv
 from tests.e2e.terminal import steps_of
 from tests.install.deploy.lab import (
@@ -46,7 +45,7 @@ with Executor() as executor:
     while names != {"lab1", "lab2", "lab3"}:
         names.update(executor.map(host_name, range(12)))
 """
-SKIP_REASON = boot_skip_reason() or ("" if PYTHON_VERSION == "3.11" else "the machines have Python 3.11")
+SKIP_REASON = boot_skip_reason()
 pytestmark = [pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON), pytest.mark.timeout(1200)]
 
 

@@ -216,7 +216,7 @@ def test_function_runner_script_needs_only_python_3_9_and_cloudpickle() -> None:
 @pytest.mark.skipif(bool(conda_skip_reason()), reason=conda_skip_reason())
 @pytest.mark.timeout(TIMEOUT_S)  # The first run downloads the Python.
 @pytest.mark.parametrize("stage", [""], ids=["self"], indirect=True)
-@pytest.mark.parametrize("version", ["3.9", "3.10", "3.12", "3.13", "3.14"])
+@pytest.mark.parametrize("version", ["3.9", "3.10", "3.11", "3.13", "3.15"])
 async def test_functions_run_on_other_python_versions(stage: PythonHarness, version: str) -> None:
     python = str(conda_python(version) / "bin/python3")
     found = await stage.values("__import__('sysconfig').get_python_version()", params={"python": python})
