@@ -2,13 +2,9 @@
 README.
 """
 
-from __future__ import annotations
-
-import ensurepip
 import os
 import subprocess
 import sys
-import sysconfig
 import warnings
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,9 +29,7 @@ from tests.support.package_index import (
 )
 
 OBSERVE = ["python", "tools/observe.py", "alpha", "beta", "torch", "kernels", "own"]
-# Python 3.11 bundles a setuptools that still writes an .egg-link. Debian moves the bundled wheels to WHEEL_PKG_DIR.
-BUNDLED_WHEELS = Path(sysconfig.get_config_var("WHEEL_PKG_DIR") or Path(ensurepip.__file__).with_name("_bundled"))
-OLD_SETUPTOOLS = next(BUNDLED_WHEELS.glob("setuptools-*.whl"), None)
+OLD_SETUPTOOLS = "setuptools==79.0.1"  # The last version that writes an .egg-link.
 COMMIT = "git init -q -b main; git add .; git -c user.name=A -c user.email=a@example.org commit -qm a"
 
 
@@ -132,16 +126,22 @@ def test_task_has_same_packages_as_user_environment(client: Client, cuda: str, r
     assert _run_as_task(client, readme.command) == (manual_output, [])
 
 
+@pytest.fixture(scope="session")
+def old_setuptools(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel, downloaded before other fixtures redirect pip to the tests' index."""
+    directory = tmp_path_factory.mktemp("setuptools")
+    subprocess.run([sys.executable, "-m", "pip", "download", "-qq", f"--dest={directory}", OLD_SETUPTOOLS], check=True)
+    return next(directory.iterdir())
+
+
 @pytest.mark.parametrize("is_old", [False, True], ids=["current-setuptools", "old-setuptools"])
 def test_package_installed_by_setup_py_develop_comes_from_project(
-    client: Client, index: Index, cuda: str, is_old: bool
+    client: Client, index: Index, cuda: str, old_setuptools: Path, is_old: bool
 ) -> None:
     setuptools = "setuptools"
     if is_old:
-        if OLD_SETUPTOOLS is None:
-            pytest.skip("this Python bundles no setuptools")
-        index.wheels[OLD_SETUPTOOLS.name] = OLD_SETUPTOOLS.read_bytes()
-        setuptools += f"=={OLD_SETUPTOOLS.name.split('-')[1]}"
+        index.wheels[old_setuptools.name] = old_setuptools.read_bytes()
+        setuptools = OLD_SETUPTOOLS
     commands = f"uv pip install pip {setuptools}; python setup.py develop"
     manual_output = _run_manually(Readme({**ALPHA}, commands, "alpha own"), cuda)
     assert _run_as_task(client) == (manual_output, [])
