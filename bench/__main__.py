@@ -1,7 +1,5 @@
 """`python -m bench KIND NAME [ARGUMENT...]` runs a benchmark or a soak test. Without a name, it lists them."""
 
-from __future__ import annotations
-
 import ast
 import os
 import re

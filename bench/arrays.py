@@ -1,7 +1,5 @@
 """`make bench NAME=arrays`: the cost of an array, compared with the same number of regular tasks."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Handlers that the benchmark workers run."""
 
-from __future__ import annotations
-
 import asyncio
 
 from taskd import task

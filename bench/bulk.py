@@ -6,8 +6,6 @@ CPUs, and then alongside the bulk submissions. The second measurement is the bas
 Unless the benchmark runs as root, both users are the same.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

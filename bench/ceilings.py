@@ -1,7 +1,5 @@
 """Raw machine performance, measured in the same run as the baseline for benchmark results."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import selectors

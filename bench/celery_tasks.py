@@ -1,7 +1,5 @@
 """Celery tasks for `make bench NAME=celery`. BENCH_REDIS is the path of the Redis socket."""
 
-from __future__ import annotations
-
 import os
 import time
 

@@ -5,8 +5,6 @@ pause is an interval in which the task was stopped. The scheduler and this bench
 stands in for another machine. The worker and its task get all other CPUs.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

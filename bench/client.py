@@ -1,7 +1,5 @@
 """Minimal clients for benchmarks, so that client overhead does not distort the results."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

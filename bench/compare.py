@@ -4,8 +4,6 @@ Both versions are installed and run side by side. They alternate about every hal
 adjacent rounds count, because the speed of a shared machine can change by a factor of two within a minute.
 """
 
-from __future__ import annotations
-
 import argparse
 import statistics
 import subprocess

@@ -1,7 +1,5 @@
 """`make bench NAME=curves`: the latency from a printed line to the browser, and a task page with 1 GB of output."""
 
-from __future__ import annotations
-
 import shutil
 import statistics
 import sys

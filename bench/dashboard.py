@@ -1,7 +1,5 @@
 """`make bench NAME=dashboard`: dashboard pages with millions of tasks, and long-lived tabs."""
 
-from __future__ import annotations
-
 import shutil
 import time
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ Times run from the command to the task's first line of output. The client is on 
 are encrypted once, as with rsync. All sides share this machine's CPUs and disk.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -8,8 +8,6 @@ machine's speed varies from second to second.
 Prints a table, writes the figures as JSON, and plots throughput and memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

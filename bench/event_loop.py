@@ -3,8 +3,6 @@
 These checks assert times, so they need an idle machine and are not part of `make test`. pytest runs them.
 """
 
-from __future__ import annotations
-
 import gc
 import sys
 import time

@@ -1,7 +1,5 @@
 """`make bench NAME=executor`: `taskd.Executor` versus the pools of Python, joblib and Dask."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import subprocess

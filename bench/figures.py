@@ -1,7 +1,5 @@
 """Prints and saves benchmark figures, each with a baseline measured in the same run."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -4,8 +4,6 @@ All nodes find each other by mDNS. It needs root, and for each worker about 100 
 two slow cores, 120 workers starve their schedulers: use `--scale 0.5` there.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

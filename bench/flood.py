@@ -7,8 +7,6 @@ attackers share the CPUs with the cluster at the lowest priority. Flooding an un
 that alone.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import itertools

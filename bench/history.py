@@ -4,8 +4,6 @@ The baseline is a cluster with the same number of finished tasks, all younger th
 between the two.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing

@@ -6,8 +6,6 @@ a task, adds a schedule and submits a task with a new file. Each of these must t
 must not change. Needs root, to act as two users.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -4,8 +4,6 @@ The workers are simulated by bench/workers.py. They send what real idle workers 
 machine usage.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -4,8 +4,6 @@ The client, the leader and the worker are three hosts of a LAN of network namesp
 directly from the client to the worker.
 """
 
-from __future__ import annotations
-
 import os
 import pty
 import re

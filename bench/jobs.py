@@ -1,7 +1,5 @@
 """`make bench NAME=jobs`: realistic jobs, compared with the same work without taskd in the same run."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """`make bench NAME=large-files`: upload and download a 2 GiB file over HTTPS. No daemon may grow by 50 MiB."""
 
-from __future__ import annotations
-
 import filecmp
 import os
 import re

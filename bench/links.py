@@ -4,8 +4,6 @@ A scheduler, four workers with one slot each, and the submitter's machine share 
 of each slot and link. This needs root and sshd.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import shutil

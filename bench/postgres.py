@@ -3,8 +3,6 @@
 Each part fails if a task is lost or duplicated. Together they take about 45 minutes; `--scale 0.1` takes a tenth.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging

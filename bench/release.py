@@ -4,8 +4,6 @@ It takes a quarter of an hour on an idle machine, and needs root and the program
 page is in release.md.in. The measurements are shorter runs of the other benchmarks.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import platform

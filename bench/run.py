@@ -4,8 +4,6 @@ The daemons are real processes on loopback with default settings: every submissi
 acknowledged. Prints a table and writes the figures as JSON.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -4,8 +4,6 @@ The workers are simulated by bench/workers.py in one or a few processes on the s
 leader for CPU.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

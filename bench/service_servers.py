@@ -1,7 +1,5 @@
 """The servers of `make bench NAME=services`: instances of a PHP service, HAProxy in front of them, and Gearman."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -5,8 +5,6 @@ separate calls of 20 ms, and its own instances and cluster or proxy. The fault b
 include submission and its default retry backoff. `.ci/setup --all` installs the servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import tempfile

@@ -6,8 +6,6 @@ time taken by other processes on a busy machine is not the daemon's fault. They 
 `calibrate` takes CALIBRATION_S, because shared caches inflate CPU time too.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 import sys

@@ -1,7 +1,5 @@
 """`make bench NAME=slurm`: many calls of sbatch, and squeue and sacct with 10,000 jobs or a million finished tasks."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

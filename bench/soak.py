@@ -6,8 +6,6 @@ idempotency key and is retried on another node if its node is down. At the end, 
 its expected state, with one result that is identical in both stores. Memory and file descriptors must not have grown.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import itertools
@@ -217,7 +215,7 @@ class ResourceMonitor:
             try:
                 descriptors = len(os.listdir(f"/proc/{daemon.process.pid}/fd"))
                 size = rss_bytes(daemon)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue
             self.samples.append(Sample(now, now - self.started.get(name, 0.0), name, size, descriptors))
 

@@ -10,8 +10,6 @@ The test checks that no attempt starts twice, every task has the right result, o
 progress never stalls, the streams respond, nothing leaks, and no problem is ever reported.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

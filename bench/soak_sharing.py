@@ -4,8 +4,6 @@ It checks that snapshots stay recent, that a preempted training run neither lose
 that match no fetch pattern can be fetched from the retained directories at the end.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

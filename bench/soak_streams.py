@@ -3,8 +3,6 @@
 It runs inside a test machine, and so uses only the standard library and the installed `taskd`.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import pty

@@ -6,8 +6,6 @@ catches up, and throughput is measured with and without a standby in the same cl
 compared with what was acknowledged to clients and what ran. Prints a table and writes the figures as JSON.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """`make bench NAME=usage`: how long `taskd usage` takes with a million tasks, and how much it delays other requests."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """`make bench NAME=celery`: web application tasks on taskd versus Celery with a Redis that fsyncs every write."""
 
-from __future__ import annotations
-
 import importlib
 import multiprocessing
 import os

@@ -7,8 +7,6 @@ only what the scheduler can observe: they have no journal and never decode a tas
 scheduler, as workers on separate machines would.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

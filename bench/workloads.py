@@ -4,8 +4,6 @@
 imports nothing else from this repository. Run as a script, it reads job names and prints the duration of each.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

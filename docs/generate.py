@@ -4,8 +4,6 @@ Each page has a handwritten introduction, the MARKER line, and the output of its
 after the marker is replaced. tests/test_docs.py fails if a committed page is stale.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import json

@@ -5,8 +5,6 @@ register with the workers. The demo shows dispatch by type, load and priority. I
 while orders are flowing, runs some batch jobs, and verifies every result.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

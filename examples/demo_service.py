@@ -1,7 +1,5 @@
 """A service instance of `make demo`. Usage: demo_service.py pricing|payments|receipts MAX_CONCURRENT"""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

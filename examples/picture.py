@@ -1,7 +1,5 @@
 """Renders docs/run.svg for the manual: a terminal session of real commands on a two-node cluster."""
 
-from __future__ import annotations
-
 import os
 import pty
 import shlex

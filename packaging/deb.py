@@ -6,8 +6,6 @@ completions.
 The build is reproducible: timestamps come from SOURCE_DATE_EPOCH, if it is set.
 """
 
-from __future__ import annotations
-
 import argparse
 import gzip
 import os

@@ -3,8 +3,6 @@
 python packaging/manpages.py DIRECTORY
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

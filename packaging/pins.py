@@ -6,8 +6,6 @@
 The check runs before anything is installed, so it needs only the standard library, and no network.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

@@ -3,8 +3,6 @@
 python packaging/release.py --executable dist/taskd --folder dist/taskd-folder --output build/release
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import platform

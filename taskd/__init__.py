@@ -3,8 +3,6 @@
 The public names (`task`, `TaskHandler`, `Client`, `AsyncClient`, `Executor`, ...) are imported lazily on first use.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 

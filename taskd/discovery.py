@@ -9,8 +9,6 @@ Schedulers announce themselves only at startup, and the mDNS library queries onl
 network may come up later, every node repeats its queries periodically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import re
@@ -316,7 +314,7 @@ class Discovery:
         info = AsyncServiceInfo(SERVICE, name)
         try:
             is_resolved = await info.async_request(zeroconf, RESOLVE_TIMEOUT_MS)
-        except (OSError, ZeroconfError, AssertionError):  # The network is down, which `run` detects.
+        except OSError, ZeroconfError, AssertionError:  # The network is down, which `run` detects.
             return
         if not is_resolved or not info.port:
             return

@@ -4,8 +4,6 @@ Clients should branch on `code`, `field` and `details`, never on the message. A 
 message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

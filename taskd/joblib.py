@@ -6,8 +6,6 @@ Example:
         GridSearchCV(model, grid).fit(X, y)
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Callable

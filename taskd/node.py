@@ -7,8 +7,6 @@ election/leadership.py and worker/state/worker.py. A node that is both scheduler
 itself, bypassing the network.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Helpers for testing applications and handlers without a daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import time

@@ -3,8 +3,6 @@
 The other suites run on the version in .python-version, for which all development dependencies have builds.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

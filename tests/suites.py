@@ -6,8 +6,6 @@ that have passed, so an interrupted run resumes. Results for a work tree with un
 This file needs only the standard library, because it runs before the virtual environment exists.
 """
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import json
@@ -78,7 +76,7 @@ def clean_commit() -> str | None:
         if subprocess.check_output(["git", "status", "--porcelain"], stderr=subprocess.DEVNULL):
             return None
         return subprocess.check_output(["git", "rev-parse", "--short=12", "HEAD"], text=True).strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 

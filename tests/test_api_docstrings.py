@@ -3,8 +3,6 @@
 ruff checks the form of these docstrings, but accepts one that has no sections at all.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The settings in docs/how-to/configuration.md are compared with the code in test_config.py.
 """
 
-from __future__ import annotations
-
 import re
 import runpy
 import subprocess

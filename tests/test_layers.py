@@ -1,7 +1,5 @@
 """Enforces the architecture's import rules by static analysis."""
 
-from __future__ import annotations
-
 import ast
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Code must not parse human-readable messages: rewording one must not change taskd's behavior."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

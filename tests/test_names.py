@@ -1,7 +1,5 @@
 """Naming checks: unique class names, no unused names, no dynamic attribute lookups, and clock suffixes."""
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The diagram in docs/reference/states.md matches the state transition table."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

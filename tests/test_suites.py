@@ -1,7 +1,5 @@
 """The release gate: it runs every suite, reports every failure, and reuses only results that still hold."""
 
-from __future__ import annotations
-
 import getpass
 import os
 import re

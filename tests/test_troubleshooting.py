@@ -1,7 +1,5 @@
 """People search docs/how-to/troubleshooting.md for the text of a message, so its quotes must match the code."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

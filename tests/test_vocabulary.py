@@ -4,8 +4,6 @@ Only unambiguous terms are listed. Words such as "copy", "entry" and "answer" al
 left to code review.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

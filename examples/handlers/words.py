@@ -1,7 +1,5 @@
 """Example handlers. To load them, set `handlers = ["words"]` and add this directory to the worker's `handler_path`."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

@@ -4,8 +4,6 @@ Each file must belong to a Python package, to Python, to a conda package or to a
 have a licence text. Otherwise the build fails.
 """
 
-from __future__ import annotations
-
 import importlib.metadata
 import json
 import platform

@@ -1,7 +1,5 @@
 """Prints each executable's size and `--version` time: `python measure.py FILE FOLDER`."""
 
-from __future__ import annotations
-
 import os
 import statistics
 import subprocess

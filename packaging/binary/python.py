@@ -6,8 +6,6 @@ Prints the variables that make `make` use another Python, in a separate virtual 
 Python is the best candidate, or if no optimised one of the same version is found.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,11 +1,9 @@
 """Decodes and encodes JSON and NDJSON bodies, and builds errors that identify the invalid field."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter
-from typing import ClassVar, TypeVar
+from typing import ClassVar
 
 import msgspec
 from msgspec import Struct
@@ -18,7 +16,6 @@ from taskd.schema.tasks import ErrorBody, ErrorResponse
 NDJSON = "application/x-ndjson"
 TASKS_MAX = 100_000  # per request
 
-_Decoded = TypeVar("_Decoded")
 _encoder = msgspec.json.Encoder()
 encode = _encoder.encode
 encode_lines = _encoder.encode_lines
@@ -31,7 +28,7 @@ ERROR_EDGE_CHARS = 500  # Characters kept at each end of a decoder error, which 
 _ERROR_LOCATION = re.compile(r"(?P<message>.*?)(?: - at (?P<key>`key` in )?`\$?(?P<path>[^`]*)`)?", re.DOTALL)
 
 
-def decode(decoder: msgspec.json.Decoder[_Decoded], body: bytes | msgspec.Raw) -> _Decoded:
+def decode[Decoded](decoder: msgspec.json.Decoder[Decoded], body: bytes | msgspec.Raw) -> Decoded:
     """Decode a request body. Raises InvalidRequest with the invalid field, as `name`, `outer.name` or `[17].name`."""
     body = bytes(body)
     try:
@@ -52,11 +49,11 @@ def decode(decoder: msgspec.json.Decoder[_Decoded], body: bytes | msgspec.Raw) -
         raise InvalidRequest("the body is nested too deeply") from None
 
 
-def decode_item(decoder: msgspec.json.Decoder[_Decoded], item: msgspec.Raw) -> _Decoded:
+def decode_item[Decoded](decoder: msgspec.json.Decoder[Decoded], item: msgspec.Raw) -> Decoded:
     """Decode one list item whose UTF-8 `decode` already validated. Raises InvalidRequest."""
     try:
         return decoder.decode(item)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return decode(decoder, item)  # Raises the same error, with the field name.
 
 

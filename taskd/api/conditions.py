@@ -1,7 +1,5 @@
 """Parses and formats the conditions in `after`: `ID`, `any:ID` and `failed:ID`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from taskd.core.tasks.spec import Condition

@@ -3,12 +3,10 @@
 A row records only what was left when its attempt finished. Only the worker knows whether a directory still exists.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Mapping
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -33,7 +31,6 @@ from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
 
 DIRECTORIES_PER_QUERY = 1000
 
-Kind = TypeVar("Kind")
 KnownState = DirectoryState | Literal["unreachable"]
 
 
@@ -183,7 +180,7 @@ async def query_directory_states(
                 found = await query_worker(
                     worker, StateQuery(batch, should_remove, should_protect), list[DirectoryState], service
                 )
-            except (WorkerUnreachable, NotFound):
+            except WorkerUnreachable, NotFound:
                 return
             states.update(zip(batch, found, strict=False))
 
@@ -193,7 +190,7 @@ async def query_directory_states(
     return states
 
 
-async def query_worker(worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
+async def query_worker[Kind](worker: int, query: DirectoryQuery, kind: type[Kind], service: Service) -> Kind:
     """Send a directory query to a worker and decode the response as `kind`.
 
     Raises WorkerUnreachable, or NotFound if the worker does not have the directory of a FileQuery.

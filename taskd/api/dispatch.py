@@ -1,7 +1,5 @@
 """Request dispatch: routes, checks permissions, relays to the leader if needed, and converts errors to responses."""
 
-from __future__ import annotations
-
 import logging
 import secrets
 from http import HTTPStatus
@@ -88,7 +86,7 @@ async def _handle_leader_route(route: Route, request: ApiRequest, service: Servi
     try:
         if service.node.is_leader or await _can_handle_locally(route, request, service):
             return await _handle_locally(route, request, service)
-    except (NoLeader, Stopping):
+    except NoLeader, Stopping:
         pass  # This node just lost leadership, or is about to.
     except NotFound:  # The leader may have a task that this node does not.
         if service.node.is_leader:

@@ -1,7 +1,5 @@
 """Rewrites msgspec error messages so that they do not mention Python types."""
 
-from __future__ import annotations
-
 import re
 
 from taskd.util.formats import placeholders

@@ -6,8 +6,6 @@ failing submissions. An error counts unless it blames another party: a false ala
 not.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from time import monotonic
 from typing import NamedTuple

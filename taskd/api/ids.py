@@ -3,8 +3,6 @@
 An ID is a UUIDv7 (RFC 9562). Its first 48 bits are the time in milliseconds, so IDs sort by age.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2s
 
 from taskd.core.tasks.id_times import KEY_WINDOW_MS

@@ -1,7 +1,5 @@
 """Converts the rows of Slurm jobs to what `squeue` and `sacct` show."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

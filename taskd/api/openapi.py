@@ -1,7 +1,5 @@
 """Generates the OpenAPI 3.1 description from the route table and the request and response types."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Any

@@ -1,9 +1,6 @@
 """Query parameters. Each is declared once, for both parsing and the OpenAPI description."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from msgspec import Struct
 
@@ -11,14 +8,12 @@ from taskd.errors import InvalidRequest
 from taskd.util.formats.values import parse_duration_s
 
 Schema = dict[str, object]
-_Value = TypeVar("_Value")
-_Text = TypeVar("_Text", str, bytes)
 
 _TRUE_VALUES = frozenset({"1", "true", "yes", ""})
 _FALSE_VALUES = frozenset({"0", "false", "no"})
 
 
-def parse_field(read: Callable[[_Text], _Value], text: _Text, field: str) -> _Value:
+def parse_field[Text: (str, bytes), Value](read: Callable[[Text], Value], text: Text, field: str) -> Value:
     """Return `read(text)`, converting a ValueError into an InvalidRequest for `field`."""
     try:
         return read(text)

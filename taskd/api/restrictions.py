@@ -5,14 +5,12 @@ spec fields, and task service methods. The receiving node relays its patterns wi
 both its own table and that node's.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import AsyncIterator, Mapping
 from contextlib import aclosing
 from fnmatch import fnmatchcase
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, NoReturn, cast
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -113,7 +111,6 @@ _LOOPBACK_URL = re.compile(
     re.ASCII,
 )
 
-_Fields = TypeVar("_Fields", bound=Struct)
 _DEFAULT_SUBMISSION = Submission()
 _DEFAULT_RETRY = RetryRequest()
 _DEFAULT_SPEC = TaskSpec(type="")
@@ -176,7 +173,7 @@ def check_retry(caller: Caller, retry: RetryRequest) -> None:
         raise restriction_error(caller, "set this field", field)
 
 
-def _first_disallowed_field(allowed: frozenset[str], value: _Fields, default: _Fields) -> str:
+def _first_disallowed_field[Fields: Struct](allowed: frozenset[str], value: Fields, default: Fields) -> str:
     """Return the first field of `value` that is set (differs from `default`) but is not in `allowed`, or ""."""
     for field, actual, unset in zip(value.__struct_fields__, astuple(value), astuple(default), strict=True):
         if field not in allowed and actual != unset:

@@ -1,7 +1,5 @@
 """The Route type. The route table is in `routes.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import Literal
 

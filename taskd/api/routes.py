@@ -4,8 +4,6 @@ A path has at most one variable, `{id}`, as its third or fourth segment. A liter
 precedence.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any
 from urllib.parse import unquote

@@ -4,8 +4,6 @@ A reference can also select tasks of a sweep, by index (`grid.1-20`) or by param
 for an index is its latest retry. `field` is always the request field to report in errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
@@ -351,7 +349,7 @@ async def find_array(text: str, request: ApiRequest, service: Service, field: st
 
 async def select_tasks(
     selection: Selection, states: Iterable[TaskState], request: ApiRequest, service: Service
-) -> AsyncGenerator[list[TaskRow], None]:
+) -> AsyncGenerator[list[TaskRow]]:
     """Yield the selected tasks that are in one of `states`, latest first, in batches of up to ROW_BATCH_SIZE.
 
     Filters select only the caller's tasks unless they specify owners. Raises the errors of find_ids, and Forbidden for
@@ -427,7 +425,7 @@ async def _check_array_owner(array: bytes, request: ApiRequest, service: Service
 
 async def _selected_by_ids(
     selection: Selection, states: set[int], request: ApiRequest, service: Service
-) -> AsyncGenerator[list[TaskRow], None]:
+) -> AsyncGenerator[list[TaskRow]]:
     """Yield the tasks in `selection.ids` that also match `states` and the other filters, latest first, in batches."""
     before = find_cursor(selection.cursor)
     ids = await find_ids(selection.ids, request, service)

@@ -1,7 +1,5 @@
 """The daemon interface that the API depends on. `daemon/service.py` implements it; API tests use a fake."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
 from enum import Enum

@@ -3,8 +3,6 @@
 A command with `resume` snapshots its directory to the file store, so this part of its output outlives its worker.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import msgspec

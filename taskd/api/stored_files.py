@@ -3,8 +3,6 @@
 There are three kinds: a task's input files, its result files, and the saved state of a `resume` task.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from typing import Literal

@@ -1,17 +1,13 @@
 """Helpers for response streams, which are primed before the response starts and always closed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from taskd.errors import TaskdError
 
 EVENTS_TYPE = "text/event-stream"
 RECONNECT_MS = 1000  # How long a browser waits before reconnecting, for example after a failover.
-
-_Item = TypeVar("_Item")
 
 
 async def close_stream(stream: AsyncIterator[Any]) -> None:
@@ -54,8 +50,8 @@ async def _prefetched(
         await close_stream(source)
 
 
-async def server_sent_events(
-    source: AsyncIterator[_Item], encode_event: Callable[[_Item], bytes]
+async def server_sent_events[Item](
+    source: AsyncIterator[Item], encode_event: Callable[[Item], bytes]
 ) -> AsyncIterator[bytes]:
     """Yield each item of `source` as a server-sent event, encoded by `encode_event`."""
     first = asyncio.create_task(_next(source))
@@ -73,6 +69,6 @@ async def server_sent_events(
         await close_stream(source)
 
 
-async def _next(source: AsyncIterator[_Item]) -> _Item | None:
+async def _next[Item](source: AsyncIterator[Item]) -> Item | None:
     """Return the next item, or None at the end. A coroutine, because `create_task` does not accept `anext` itself."""
     return await anext(source, None)

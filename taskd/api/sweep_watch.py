@@ -1,7 +1,5 @@
 """Waits for tasks and sweeps to finish. A retry can extend a sweep during the wait."""
 
-from __future__ import annotations
-
 import asyncio
 
 from taskd.api.service import Service, Watch

@@ -5,8 +5,6 @@ that contains that index. An array is open from the time it stops waiting until 
 materializes array tasks gradually, so some have no row yet. See core/tasks/sweeps.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator

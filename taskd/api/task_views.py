@@ -1,7 +1,5 @@
 """Converts stored rows to API views. JSON from tasks (params, results) is passed through unchanged."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from functools import cache
@@ -279,7 +277,8 @@ def dry_run_detail(task: NewTask, service: Service) -> TaskDetail:
 
 def _project_view(project: ProjectSpec) -> ProjectRequest:
     packages = tuple(LocalPackageRequest(**asdict(package)) for package in project.local_packages)
-    return ProjectRequest(**asdict(project) | {"local_packages": packages})
+    fields: dict[str, Any] = asdict(project) | {"local_packages": packages}
+    return ProjectRequest(**fields)
 
 
 def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
@@ -575,7 +574,7 @@ def task_parameters(spec: TaskSpec) -> dict[str, str]:
         return {}
     try:
         return {name: _as_text(value) for name, value in _decode_object(params).items()}
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return {}
 
 
@@ -591,7 +590,7 @@ def parameters_by_index(sweep: Sweep) -> Callable[[int], dict[str, str]]:
             if array.names:
                 return array_tasks.parameters(index)
             return task_parameters(array_tasks.spec(index)) if array.items or sweep.first.spec.params else {}
-        except (ValueError, IndexError, msgspec.DecodeError):  # The leader cancels the array at such an item.
+        except ValueError, IndexError, msgspec.DecodeError:  # The leader cancels the array at such an item.
             return {}
 
     return parameters
@@ -647,6 +646,6 @@ def _embedded_json(text: bytes) -> msgspec.Raw | None:
         if not text.isascii():
             text.decode()  # only to validate the UTF-8
         return _read_json(text)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         # Invalid JSON from a task must not break the whole response, so it is sent as a string.
         return msgspec.Raw(encode(text.decode(errors="replace")))

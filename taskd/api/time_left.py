@@ -1,7 +1,5 @@
 """Estimates a sweep's remaining run time. Only successes are sampled, because failures are often fast."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 

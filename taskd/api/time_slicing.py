@@ -3,14 +3,12 @@
 A list of 100,000 tasks takes seconds to validate and write. Meanwhile, other users wait for at most one step.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import asynccontextmanager
 from time import perf_counter
-from typing import TypeVar, cast
+from typing import cast
 
 STEP_S = 0.001
 # Up to this many items are processed without yielding: together they usually take less than one step.
@@ -20,9 +18,6 @@ SMALL_BATCH_S_MAX = 0.02  # If a small batch takes longer than this, the remaini
 # list in progress, or several short lists.
 LISTS_BYTES_MAX = 32 << 20
 USER_LISTS_BYTES_MAX = 512 << 10
-
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
 
 class TimeSlicer:
@@ -35,7 +30,7 @@ class TimeSlicer:
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # key -> (expiry time, computation)
         self._waiter_counts: Counter[asyncio.Task[object]] = Counter()  # requests waiting for each shared result
 
-    async def map(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
+    async def map[Item, Result](self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
         """Apply `function` to each item and return the results, yielding to the event loop between short steps.
 
         If `function` raises, the remaining items are skipped.
@@ -57,7 +52,7 @@ class TimeSlicer:
         async with self._step_lock:
             await asyncio.sleep(0)
 
-    async def shared(
+    async def shared[Result](
         self, key: object, age_s_max: float, compute: Callable[[], Coroutine[None, None, Result]]
     ) -> Result:
         """Return the result of `compute`, shared by all requests with the same key within `age_s_max` of the first.
@@ -82,7 +77,7 @@ class TimeSlicer:
                     self._shared = {key: cached for key, cached in self._shared.items() if cached[1] is not computation}
 
 
-def _process_for(
+def _process_for[Item, Result](
     duration_s: float, function: Callable[[Item], Result], items: Iterator[Item], results: list[Result]
 ) -> None:
     """Process items into `results` until `duration_s` has elapsed. At least one item is processed."""

@@ -3,8 +3,6 @@
 The leader materializes an array's tasks (writes their rows) gradually.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from contextlib import suppress
 

@@ -7,8 +7,6 @@ Other users' records are rebuilt from an allowlist of fields, never copied with 
 default.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, cast

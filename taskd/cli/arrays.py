@@ -1,7 +1,5 @@
 """The submit options that create an array: --each, --array, --each-line, --max-concurrent, --max-failures."""
 
-from __future__ import annotations
-
 import codecs
 import re
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Prints CSV that is safe to open in a spreadsheet. The dashboard has the same rule in dashboard/ui/sweep/csv.js."""
 
-from __future__ import annotations
-
 import csv
 import re
 import sys

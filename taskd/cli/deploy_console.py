@@ -1,7 +1,5 @@
 """The console for commands that manage other machines over ssh."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """Converts a task's outcome to a human-readable message and a shell exit code."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from taskd.cli.output import sanitize, short, warn

@@ -1,7 +1,5 @@
 """Task files in the CLI: transfer progress, standard input, and hints about files that a command will not get."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import posixpath
@@ -83,7 +81,7 @@ def is_redirected(file: TextIO | None) -> bool:
     """Whether standard input is meant for the command: it is a file, pipe or socket, not a terminal."""
     try:
         mode = os.fstat(file.fileno()).st_mode if file is not None else 0
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False  # The file was already closed.
     return stat.S_ISREG(mode) or stat.S_ISFIFO(mode) or stat.S_ISSOCK(mode)
 

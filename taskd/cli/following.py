@@ -1,7 +1,5 @@
 """Streams a task's output, and reports why the task is waiting until it starts."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time
@@ -95,7 +93,7 @@ class _WaitReporter:
             return
         try:
             explanation = self._session.call(endpoints.explain(self._id))
-        except (ConnectionLost, ApiError):
+        except ConnectionLost, ApiError:
             return  # The output stream reports persistent errors.
         if has_started and explanation["reason"] not in ("Delivery", "MayStillRun"):
             self._next_poll_at = now + POLL_INTERVAL_S

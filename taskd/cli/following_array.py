@@ -1,7 +1,5 @@
 """Streams the output of all tasks of an array, prefixing each line with its task's label."""
 
-from __future__ import annotations
-
 import re
 import threading
 from collections import defaultdict, deque

@@ -1,7 +1,5 @@
 """Help for commands with many options: --help shows the common ones, --help-all shows all of them in groups."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The entry point: finds the command, imports only the modules that it needs, and prints errors."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys
@@ -278,12 +276,12 @@ def run(args: list[str]) -> int:
     try:
         code = cli.main(args, prog_name="taskd", standalone_mode=False, color=color)
         sys.stdout.flush()
-    except (click.exceptions.Abort, KeyboardInterrupt):
+    except click.exceptions.Abort, KeyboardInterrupt:
         return INTERRUPTED
     except click.ClickException as error:
         error.show()
         return error.exit_code
-    except (StdoutClosed, BrokenPipeError):
+    except StdoutClosed, BrokenPipeError:
         discard(sys.stdout)
         return BROKEN_PIPE
     except Exception as error:

@@ -1,7 +1,5 @@
 """Output formatting: tables and colors for terminals, plain text for pipes, and JSON for scripts."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Option types: durations, sizes, times, key=value. Their parsers are imported only if such an option is used."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

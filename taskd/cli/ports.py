@@ -1,7 +1,5 @@
 """Forwards a local port to a task while a command runs, for `--port`."""
 
-from __future__ import annotations
-
 from taskd.cli.output import sanitize, warn
 from taskd.cli.session import Session
 from taskd.client.interactive.port import PortForwarder

@@ -1,7 +1,5 @@
 """A submission whose commands are checked and whose files are packed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Formats cluster problems. Machines with the same problem share one line."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Shows task progress: one line that is overwritten in a terminal, otherwise a line every ten seconds."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -1,7 +1,5 @@
 """A full-screen terminal display that is redrawn repeatedly, for `--watch`."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

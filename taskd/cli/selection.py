@@ -1,7 +1,5 @@
 """Options that select tasks: by ID, ID suffix, `last`, or filters."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Packs task files into archives and reports what is sent. Imported only for tasks that have files."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

@@ -1,7 +1,5 @@
 """A command's connection to a daemon, and the --socket and --access options."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os
@@ -9,7 +7,7 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -28,7 +26,6 @@ if TYPE_CHECKING:
     from taskd.schema.base import ResponseBody
     from taskd.schema.tasks import TaskView
 
-ResponseT = TypeVar("ResponseT", bound="ResponseBody")
 
 # How long waiting commands retry a request, because a scheduler may restart in the meantime. Other commands fail
 # immediately.
@@ -67,14 +64,16 @@ class Session:
         """Send a request and return the parsed JSON response. Raises ApiError, NoDaemon, TimeoutError."""
         return json.loads(self.transport.request(request, deadline))
 
-    def read(self, request: HttpRequest, response_type: type[ResponseT], deadline: Deadline = NO_DEADLINE) -> ResponseT:
+    def read[ResponseT: ResponseBody](
+        self, request: HttpRequest, response_type: type[ResponseT], deadline: Deadline = NO_DEADLINE
+    ) -> ResponseT:
         """Like `call`, but parse the response into a `taskd.schema` instance.
 
         `submit` and `run` use `call`, because they start faster without importing the schema classes.
         """
         return parse_response(self.call(request, deadline), response_type)
 
-    def find(self, request: HttpRequest, response_type: type[ResponseT]) -> ResponseT | None:
+    def find[ResponseT: ResponseBody](self, request: HttpRequest, response_type: type[ResponseT]) -> ResponseT | None:
         """Like `read`, but return None if the object does not exist."""
         try:
             return self.read(request, response_type)
@@ -134,7 +133,7 @@ class Session:
             warn(f"{error.problem.rstrip('.')}; trying again {duration}")
 
 
-def parse_response(document: object, response_type: type[ResponseT]) -> ResponseT:
+def parse_response[ResponseT: ResponseBody](document: object, response_type: type[ResponseT]) -> ResponseT:
     """Convert a JSON response to its schema class. Raises ProtocolError."""
     import msgspec
 

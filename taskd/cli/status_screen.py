@@ -1,7 +1,5 @@
 """Renders the one-screen cluster overview that `taskd status` prints. Does no I/O."""
 
-from __future__ import annotations
-
 import textwrap
 import time
 from collections import Counter

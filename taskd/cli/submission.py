@@ -1,7 +1,5 @@
 """Converts the options of submit and run into task JSON."""
 
-from __future__ import annotations
-
 import functools
 import json
 import os
@@ -370,7 +368,7 @@ def encode_json(document: Any, name: str = "") -> bytes:
     """Encode tasks or params as JSON. Raises UsageError for NaN and infinity, giving their path within `name`."""
     try:
         text = json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":"))
-    except (TypeError, ValueError):  # NaN, or a TOML date. Only these justify the cost of importing msgspec.
+    except TypeError, ValueError:  # NaN, or a TOML date. Only these justify the cost of importing msgspec.
         from taskd.util.formats.json_form import to_json
 
         try:

@@ -1,7 +1,5 @@
 """Reads a TOML file of interdependent tasks (--from-toml)."""
 
-from __future__ import annotations
-
 import datetime
 import os
 import time
@@ -99,7 +97,7 @@ def _read_step(name: str, table: Json, defaults: Json, overrides: TaskDraft) -> 
         raise click.UsageError(f"[task.{name}]: `each` and `array` both list the tasks of a sweep: specify only one")
     after = _as_string_list(fields.pop("after", []))
     task = with_notify_address(TaskDraft(**fields, after=after))
-    task = TaskDraft._make(map(_override, task, overrides))  # field by field
+    task = TaskDraft._make(map(_override, task, overrides, strict=True))  # field by field
     if overrides.fetch:
         task = task._replace(fetch=[*fields.get("fetch", ()), *overrides.fetch])
     if isinstance(task.at, str):

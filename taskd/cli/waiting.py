@@ -1,7 +1,5 @@
 """Waits for tasks, with a progress bar in a terminal, and computes the exit code."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import closing, nullcontext

@@ -3,8 +3,6 @@
 Each name is imported lazily, so that the CLI starts quickly.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

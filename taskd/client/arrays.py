@@ -4,21 +4,17 @@ The ID of an array or array task is a version 8 UUID, so its character 14 is "8"
 set only for an array task, whose last six digits are its index.
 """
 
-from __future__ import annotations
-
 import binascii
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 from taskd.util.formats.limits import ARRAY_TASKS_MAX, ITEMS_BYTES_MAX
 from taskd.util.formats.value_lists import INDEX_SELECTOR, NEXT_SELECTOR
 
 SHORT_ID_CHARS = 8
 BLOCK_ITEMS = 1000
-
-Item = TypeVar("Item")
 
 
 def is_array(task_id: str) -> bool:
@@ -61,7 +57,7 @@ def may_select_several(text: str) -> bool:
     return has_several_indexes or NEXT_SELECTOR.search(text) is not None
 
 
-def pack_items(items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
+def pack_items[Item](items: Iterable[Item], encode: Callable[[list[Item]], bytes]) -> list[str]:
     """Encode an array's items for the API as compressed, base64-encoded JSON blocks.
 
     `encode` serializes a list. `items` is consumed block by block, because a million objects would use a lot of memory.

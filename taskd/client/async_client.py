@@ -1,7 +1,5 @@
 """The client for asyncio: submits tasks and awaits their results."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator, Awaitable, Generator, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Streams the results of many tasks as they finish, for asyncio. Reads streams concurrently, and reconnects."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator
@@ -28,7 +26,7 @@ class AsyncResultMultiplexer:
         self._rejected_readers = 0  # the number of readers that are waiting because the daemon is overloaded
         self._overload_retry_budget = RetryBudget(transport.retry_timeout_s)
 
-    async def results(self) -> AsyncGenerator[Result, None]:
+    async def results(self) -> AsyncGenerator[Result]:
         """Yield the results in the window's order. Raises TimeoutError."""
         try:
             while True:

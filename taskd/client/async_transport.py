@@ -1,13 +1,10 @@
 """The asyncio transport to a daemon, over its Unix socket or HTTPS. aiohttp pools the connections."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import math
 import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import TypeVar
 
 import aiohttp
 from yarl import URL
@@ -31,8 +28,6 @@ from taskd.client.transport import BaseTransport
 from taskd.version import VERSION
 
 WHOLE_BODY_BYTES_MAX = 1 << 20  # A larger body is sent in chunks, so that it does not block the event loop.
-
-ResponseT = TypeVar("ResponseT")
 
 
 class AsyncStream:
@@ -71,7 +66,7 @@ class AsyncStream:
             async with asyncio.timeout(FINISH_S):
                 while await self.read():
                     pass
-        except (TimeoutError, NoDaemon, ValueError):
+        except TimeoutError, NoDaemon, ValueError:
             self.close()
 
     def close(self) -> None:
@@ -165,7 +160,7 @@ class AsyncTransport(BaseTransport):
             if session.connector is not None:
                 session.connector.close().__await__()  # It closes immediately; the await only avoids a warning.
 
-    async def _with_retries(
+    async def _with_retries[ResponseT](
         self, request: HttpRequest, deadline: Deadline, attempt: Callable[[HttpRequest], Awaitable[ResponseT]]
     ) -> ResponseT:
         """Await `attempt`, retrying after transient errors until `retry_timeout_s` or the deadline expires."""

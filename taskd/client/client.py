@@ -1,14 +1,12 @@
 """The blocking client: submits tasks and gets their results."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
 from datetime import datetime
-from typing import Any, Generic, Literal, Self, TypeVar, Unpack
+from typing import Any, Literal, Self, Unpack
 
 from msgspec import UNSET, UnsetType, to_builtins
 
@@ -36,8 +34,6 @@ from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, OutputPart, TaskDetail, TaskView
 from taskd.schema.usage import UsageReport
 from taskd.util.formats.values import parse_rate_per_s
-
-_Transport = TypeVar("_Transport")
 
 
 class Handle(TaskReference["Client"]):
@@ -402,10 +398,10 @@ class Handle(TaskReference["Client"]):
         return not (cleaned.in_use or cleaned.unreachable)
 
 
-class BaseClient(Generic[_Transport]):
+class BaseClient[TransportT]:
     """The state shared by Client and AsyncClient: connections, and default task options."""
 
-    _transport_class: Callable[..., _Transport]
+    _transport_class: Callable[..., TransportT]
 
     def __init__(
         self,

@@ -1,7 +1,5 @@
 """Decides when the curves of tasks are complete. Shared by the sync and async clients."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """The default clients for `function.submit` and `function.asubmit`: one per process, and one per event loop."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncGenerator
 from functools import cache
@@ -17,7 +15,7 @@ if TYPE_CHECKING:
 RETRY_TIMEOUT_S = 20.0  # Long enough for a daemon restart, but below gunicorn's 30 s worker timeout.
 
 # Each client is stored with the generator that closes it.
-_clients_by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None, None]]] = {}
+_clients_by_loop: dict[asyncio.AbstractEventLoop, tuple[AsyncClient, AsyncGenerator[None]]] = {}
 
 
 @cache
@@ -44,7 +42,7 @@ async def default_async_client() -> AsyncClient:
     return _clients_by_loop[loop][0]
 
 
-async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None, None]:
+async def _close_at_shutdown(client: AsyncClient, loop: asyncio.AbstractEventLoop) -> AsyncGenerator[None]:
     """Close the client when its event loop shuts down. The caller must advance this generator to its `yield`.
 
     Event loops have no shutdown hook, but `asyncio.run` closes all async generators that have started.

@@ -1,7 +1,5 @@
 """Reads the current directory and umask that a task inherits from the submitting process."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 
@@ -28,7 +26,7 @@ def current_directory(*, is_required: bool = False) -> dict[str, Any] | None:
             path = real_path
         path.encode()  # Raises if the path is not valid UTF-8.
         status = os.stat(real_path)
-    except (OSError, UnicodeEncodeError):
+    except OSError, UnicodeEncodeError:
         return None
     if not path.startswith("/"):
         return None

@@ -1,6 +1,5 @@
 """Holds a task while it is built from the user's options. Keep imports light: `taskd submit` loads this module."""
 
-# No `from __future__ import annotations` here: NamedTuple would compile every annotation at startup.
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, Self, TypedDict
 

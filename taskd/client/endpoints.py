@@ -3,8 +3,6 @@
 The functions only build an HttpRequest for a transport to send. Their docstrings describe what the daemon does with it.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

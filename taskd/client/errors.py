@@ -3,8 +3,6 @@
 All are TaskdErrors, whose `message` explains what went wrong and what to do. A wait that times out raises TimeoutError.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Parses a sweep's `--each` parameters: lists, ranges, file patterns, and CSV rows."""
 
-from __future__ import annotations
-
 import csv
 import glob
 import math

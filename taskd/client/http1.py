@@ -4,8 +4,6 @@ Handwritten because http.client loads ssl and the email parser, which is a third
 uses aiohttp.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Generator
 
@@ -79,7 +77,7 @@ class ResponseReader:
 
     # In these methods, each `yield` waits for more bytes.
 
-    def _read_response(self) -> Generator[None, None, None]:
+    def _read_response(self) -> Generator[None]:
         """Parse the status line, the headers and the body. Each `yield` waits for `feed` to bring more bytes."""
         code = "1"
         while code.startswith("1"):  # An interim response. The final response follows.
@@ -112,7 +110,7 @@ class ResponseReader:
             yield from self._read_body(sys.maxsize)
         self.is_complete = True
 
-    def _read_chunks(self) -> Generator[None, None, None]:
+    def _read_chunks(self) -> Generator[None]:
         """Parse a body in chunked transfer encoding, including its trailers."""
         size = -1
         while size:
@@ -137,7 +135,7 @@ class ResponseReader:
         del self._buffer[: end + len(delimiter)]
         return text
 
-    def _read_body(self, size: int) -> Generator[None, None, None]:
+    def _read_body(self, size: int) -> Generator[None]:
         """Move `size` bytes from the buffer to the parts of the body, and yield whenever the buffer is empty."""
         while size:
             if self._buffer:

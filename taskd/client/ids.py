@@ -1,7 +1,5 @@
 """Generates task IDs (UUIDv7, RFC 9562). The client generates them, which makes submissions idempotent."""
 
-from __future__ import annotations
-
 import math
 import os
 import re

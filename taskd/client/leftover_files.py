@@ -4,8 +4,6 @@ A result records what was left when its task finished. The workers are then quer
 files, and for the name of the largest.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import defaultdict
 from collections.abc import Sequence

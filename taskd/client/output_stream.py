@@ -1,7 +1,5 @@
 """Streams a task's output. Avoids msgspec, whose import would slow down every `taskd run`."""
 
-from __future__ import annotations
-
 import binascii
 import json
 import time

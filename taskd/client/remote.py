@@ -3,8 +3,6 @@
 Its URL, its certificate fingerprint and the user's token are in an access file, which `taskd token create` writes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

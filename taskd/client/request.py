@@ -1,7 +1,5 @@
 """HTTP helpers shared by both clients: requests, deadlines, retries, and response lines and errors."""
 
-from __future__ import annotations
-
 import errno
 import json
 import math

@@ -1,7 +1,5 @@
 """Decodes daemon responses into `taskd.schema` classes, and defines Result, which can raise a task's error."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -4,13 +4,11 @@ Every blocking wait for a result uses ResultStream. This module imports only the
 down the start of `taskd run`, and `sbatch` runs without site-packages. So the caller supplies the decoder.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable, Collection
 from contextlib import closing
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from taskd.client import endpoints
 from taskd.client.endpoints import Chunk, ProgressCallback
@@ -41,9 +39,6 @@ class ResultLine(Protocol):
         """The task's final state. Empty if the line is not a result."""
 
 
-Decoded = TypeVar("Decoded", bound=ResultLine)
-
-
 def wait_for_result(transport: Transport, task_id: str, on_progress: ProgressCallback | None = None) -> Json:
     """Wait indefinitely for one task to finish, and return its result. Raises ApiError and NoDaemon."""
     chunk = Chunk([task_id], body=None, on_progress=on_progress)
@@ -64,7 +59,7 @@ def _decode_json(line: bytes) -> _JsonLine:
     return _JsonLine(document.get("id", ""), document.get("state", ""), document)
 
 
-class ResultStream(Generic[Decoded]):
+class ResultStream[Decoded: ResultLine]:
     """Streams the results of a set of tasks, over one connection at a time."""
 
     def __init__(
@@ -167,7 +162,7 @@ class ResultStream(Generic[Decoded]):
             time.sleep(self._deadline.cap_delay_s(DELAY_FIRST_S))
 
 
-class ResultReader(Generic[Decoded]):
+class ResultReader[Decoded: ResultLine]:
     """Parses task results from the response to a submission or a wait. No I/O.
 
     If the response is interrupted, `next_request` requests the outstanding results.

@@ -1,7 +1,5 @@
 """Builds an array's result table and final summary: which parameters failed, and whether memory was wasted."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict
@@ -87,7 +85,7 @@ def parse_number(value: object) -> float | None:
         return int(value)
     try:
         number = float(value)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
     return None if math.isnan(number) else number
 

@@ -1,29 +1,24 @@
 """Orders task results for `map` and `wait`, and defines the base class of handles. No I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from taskd.client.arrays import is_array
 from taskd.client.endpoints import Chunk
 from taskd.client.responses import Result
-
-_Client = TypeVar("_Client")
-AnyHandle = TypeVar("AnyHandle", bound="TaskReference[Any]")
 
 # Maximum in-flight tasks per `map`: enough to keep a cluster busy, few enough to save memory.
 WINDOW_TASKS_MAX = 8000
 BUFFERED_RESULTS_MAX = 20_000  # Results waiting for an earlier result. Above this, no more tasks are submitted.
 
 
-class TaskReference(Generic[_Client]):
+class TaskReference[Client]:
     """The base class of Handle and AsyncHandle."""
 
     __slots__ = ("_client", "id", "known_result")
 
-    def __init__(self, client: _Client, task_id: str) -> None:
+    def __init__(self, client: Client, task_id: str) -> None:
         self._client = client
         self.id = task_id
         self.known_result: Result | None = None  # set by the first wait that sees the task finish
@@ -53,7 +48,7 @@ def cached_final_result(handle: TaskReference[Any]) -> Result | None:
     return handle.known_result
 
 
-class DoneAndPending(NamedTuple, Generic[AnyHandle]):
+class DoneAndPending[AnyHandle: "TaskReference[Any]"](NamedTuple):
     """What `wait` returns: the tasks that have finished, and those that have not."""
 
     done: list[AnyHandle]

@@ -1,9 +1,7 @@
 """Creates schedules from the Python client."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Generic, Literal, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, TypedDict, Unpack
 
 import msgspec
 
@@ -13,8 +11,6 @@ from taskd.client.request import HttpRequest
 from taskd.client.submission import Options
 from taskd.client.zone import default_zone
 from taskd.util.formats.json_form import to_json
-
-Sent = TypeVar("Sent")  # a Schedule for Client, and an awaitable of a Schedule for AsyncClient
 
 
 class Times(TypedDict, total=False):
@@ -35,7 +31,7 @@ class Times(TypedDict, total=False):
     overlap: Literal["skip", "allow"]
 
 
-class Scheduled(Generic[Sent]):
+class Scheduled[Sent]:
     """What `Client.schedule` returns. Its methods create the schedule, or replace the one with the same name."""
 
     def __init__(

@@ -1,7 +1,5 @@
 """Multiplexes blocking result streams for many tasks, reopening any that break."""
 
-from __future__ import annotations
-
 import math
 import selectors
 import time
@@ -43,7 +41,7 @@ class ResultMultiplexer:
             self._streams.append(ResultStream(self._transport, chunk, self._deadline, decode_wait_line))
             self._open_streams()
 
-    def results(self) -> Generator[Result, None, None]:
+    def results(self) -> Generator[Result]:
         """Yield task results from all streams, in submission or completion order as the window specifies."""
         try:
             self.fill()

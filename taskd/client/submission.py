@@ -4,8 +4,6 @@ A head is the JSON of a task without its ID and closing brace. It is encoded onc
 completes it for each.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """Blocking requests to a daemon over its Unix socket or HTTPS. Threads share a pool of keep-alive connections."""
 
-from __future__ import annotations
-
 import math
 import os
 import socket
@@ -12,7 +10,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from taskd.client.errors import ApiError, ConnectionLost, NoDaemon, ProtocolError, TaskdError
 from taskd.client.http1 import READ_BYTES, ResponseReader, encode_request
@@ -35,8 +33,6 @@ from taskd.util.system.paths import find_access, find_socket
 
 if TYPE_CHECKING:
     from taskd.client.remote import Remote
-
-Response = TypeVar("Response")
 
 
 Release = Callable[[socket.socket], None]
@@ -112,7 +108,7 @@ class Stream:
         try:
             while self.read(FINISH_S):
                 pass
-        except (TimeoutError, NoDaemon, ProtocolError, ValueError):
+        except TimeoutError, NoDaemon, ProtocolError, ValueError:
             self.close()
 
     def close(self) -> None:
@@ -275,7 +271,7 @@ class Transport(BaseTransport):
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _with_retries(
+    def _with_retries[Response](
         self, request: HttpRequest, deadline: Deadline, send: Callable[[HttpRequest], Response]
     ) -> Response:
         """Call `send`, retrying after transient errors until `retry_timeout_s` or the deadline has passed."""

@@ -3,8 +3,6 @@
 A record can be lost at any time, so readers must be able to do without it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Reads the user's client settings: a small TOML file with the `notify` address."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import tomllib

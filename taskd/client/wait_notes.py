@@ -1,7 +1,5 @@
 """Decides which wait reasons to print for a user who is watching a task."""
 
-from __future__ import annotations
-
 from taskd.client.request import Json
 
 ROUTINE_STEP_S = 3.0  # Every task is assigned and set up. Such a step is reported only if it takes longer than this.

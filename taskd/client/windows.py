@@ -1,7 +1,5 @@
 """Windows client support: paths meant for workers, names of fetched files, and Ctrl-C."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Finds the IANA name of this machine's time zone, such as "Europe/Berlin"."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

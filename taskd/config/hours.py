@@ -3,8 +3,6 @@
 Ranges use wall-clock time, so 19:00 is 19:00 both before and after a daylight saving time change.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import datetime

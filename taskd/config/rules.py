@@ -4,8 +4,6 @@ Text values (from the environment or flags) look like TOML without quotes. Lists
 lists of name=value.
 """
 
-from __future__ import annotations
-
 import difflib
 import os.path
 import re

@@ -1,7 +1,5 @@
 """Parses service declarations. [worker.services] and `PUT /v1/node/services/NAME` share the same fields and rules."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

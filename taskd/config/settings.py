@@ -6,8 +6,6 @@ Each field below is one key. Values are normalized: sizes in bytes, durations in
 with a port.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Reads settings from a TOML file, the environment and flags, and reports all problems at once."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

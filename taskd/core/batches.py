@@ -1,14 +1,9 @@
 """Splits lists into size-limited batches, so that each batch fits in a message."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
-
-Item = TypeVar("Item")
 
 
-def batches(
+def batches[Item](
     items: Iterable[Item], get_size: Callable[[Item], int], bytes_max: int, count_max: int
 ) -> Iterator[tuple[Item, ...]]:
     """Yield the items in order, in batches within `bytes_max` and `count_max`. An oversized item gets its own batch."""

@@ -1,15 +1,10 @@
 """A priority queue of deadlines, in which moving or clearing a deadline is cheap."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from heapq import heapify, heappop, heappush
 from math import inf
-from typing import Generic, TypeVar
 
 from msgspec import Struct
-
-Key = TypeVar("Key", bound=Hashable)
 
 
 def earliest(*times: float | None) -> float | None:
@@ -25,13 +20,13 @@ def earliest(*times: float | None) -> float | None:
 STALE_ITEMS_MIN = 64
 
 
-class _Deadline(Struct, Generic[Key], order=True):
+class _Deadline[Key: Hashable](Struct, order=True):
     due: float
     sequence: int  # Unique and increasing, so that equal deadlines keep their order and keys are never compared.
     key: Key
 
 
-class Deadlines(Generic[Key]):
+class Deadlines[Key: Hashable]:
     """Holds at most one deadline per key. All times use the same clock, which the caller chooses."""
 
     def __init__(self) -> None:

@@ -1,7 +1,5 @@
 """Effects: the actions that a Node asks its shell to perform. The shell executes them in order."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from taskd.core.tasks.schedule import ScheduledRun

@@ -1,7 +1,5 @@
 """Limits on the epochs that nodes accept, so that a bogus epoch cannot exhaust the range."""
 
-from __future__ import annotations
-
 # The highest epoch accepted by a node that has seen none: one leader change per second for 136 years.
 EPOCH_MAX = 1 << 32
 EPOCH_JUMP_MAX = 1 << 20  # The largest accepted epoch increase. A larger jump means corruption or an attack.

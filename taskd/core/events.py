@@ -1,7 +1,5 @@
 """Events: the inputs to a Node. The shell creates them, and the core decides how to react."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

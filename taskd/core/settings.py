@@ -1,7 +1,5 @@
 """The scheduler settings that an operator can change. config/taskd.toml has the defaults and their reasons."""
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from taskd.core.tasks.history import HISTORY_ROWS_MAX, HISTORY_S

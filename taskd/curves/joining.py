@@ -3,8 +3,6 @@
 A series holds the points of one metric. An axis is a counter that the program prints with them: the epoch or the step.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Sequence

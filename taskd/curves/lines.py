@@ -8,8 +8,6 @@ its name (`_parse_label`), and is cached because it repeats from line to line. T
 is not a value (`_is_value`), or only part of one (`_AMBIGUOUS`).
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A final number is printed near the end of the output and too rarely for a curve, such as a test accuracy.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from msgspec.structs import replace

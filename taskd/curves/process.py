@@ -4,8 +4,6 @@ Requests arrive as frames on stdin, and each gets a response after one time slic
 process reads ahead in the long streams that were requested recently.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select
@@ -144,7 +142,7 @@ def _read_stored(source: StoredStream, state: ReadState | None) -> ReadState:
 def _load(path: str) -> ReadState | None:
     try:
         return msgspec.msgpack.decode(Path(path).read_bytes(), type=ReadState)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

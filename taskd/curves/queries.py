@@ -1,7 +1,5 @@
 """Requests and responses about an output stream's curves, exchanged between nodes and with the reader process."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

@@ -1,7 +1,5 @@
 """Converts an output stream into a series of points per metric, in bounded memory."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Sequence

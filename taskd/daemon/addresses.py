@@ -4,8 +4,6 @@ Handshakes from known addresses are rate-limited separately, so a flood of unkno
 Saved addresses also let a node find schedulers without mDNS.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Opens this node's archives, downloading missing ones through the file server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

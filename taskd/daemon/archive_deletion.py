@@ -3,8 +3,6 @@
 archive_retention.py decides which archives a scheduler deletes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

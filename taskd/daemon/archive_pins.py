@@ -4,8 +4,6 @@ A deletion reads the database to see which archives are needed, so it misses row
 therefore pin their archives, and deletions watch the pins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Finds the tasks and schedules whose references protect archives from deletion."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

@@ -8,8 +8,6 @@ An archive is expired if it has been unused for `finished_age_max`, and released
 is the periodic deletion; "clean" is deletion by `taskd clean`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -6,8 +6,6 @@ contains params, commands, environments or other request bodies. Each line is wr
 not fsynced, so a machine crash may lose the last second.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from datetime import UTC, datetime

@@ -3,8 +3,6 @@
 Services, files and pipes get the full log instead (logs.py), as does a terminal with --log-level debug.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import IO

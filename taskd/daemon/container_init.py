@@ -1,7 +1,5 @@
 """A minimal init for containers, where PID 1 adopts all orphans and must reap them."""
 
-from __future__ import annotations
-
 import os
 import signal
 from typing import NoReturn

@@ -1,7 +1,5 @@
 """Starts and queries the subprocess that extracts curves from task output (curves/process.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

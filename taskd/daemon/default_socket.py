@@ -5,8 +5,6 @@ while it responds, and otherwise to the worker's. Both daemons apply the same ru
 the next check corrects the links.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -7,8 +7,6 @@ The machine ID can neither resolve that ambiguity nor serve as the directory nam
 containers have none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

@@ -1,7 +1,5 @@
 """Opens the TCP port of a scheduler's file server, and checks that the leader's port is reachable."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

@@ -4,8 +4,6 @@ The daemon owns the listening sockets. While no file server is running, a new co
 start one, as in socket activation.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

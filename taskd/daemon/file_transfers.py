@@ -3,8 +3,6 @@
 The file server decides what is stored and aborts stalled uploads. This module buffers only a few chunks per archive.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -55,7 +53,7 @@ class FileTransfers:
         """Return an archive as a stream that the caller must close, or an error response. Raises Unavailable."""
         errors: list[ApiResponse] = []
 
-        async def download() -> AsyncGenerator[bytes, None]:
+        async def download() -> AsyncGenerator[bytes]:
             """Yield b"" once the request succeeds, then the archive. An error response is appended to `errors`."""
             async with self._request(caller, "GET", name, {}) as response:
                 if response.status != HTTPStatus.OK:
@@ -78,7 +76,7 @@ class FileTransfers:
         if not re.fullmatch("[0-9a-f]{32}", name):
             raise NotFound("invalid stream name", field="id")
 
-        async def receive() -> AsyncGenerator[bytes, None]:
+        async def receive() -> AsyncGenerator[bytes]:
             """Yield b"" once the stream is connected, and then its data."""
             async with self._slots.hold(caller.user, 1), self._connect_to_stream(name) as reader:
                 yield b""  # From here on, closing the generator ends the stream.
@@ -101,7 +99,7 @@ class FileTransfers:
             if await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), STREAM_IDLE_TIMEOUT_S) != UPGRADE_RESPONSE:
                 raise WorkerUnreachable("the worker did not send the files", advice="see `taskd status`")
             yield reader
-        except (OSError, EOFError):
+        except OSError, EOFError:
             raise WorkerUnreachable("the transfer from the worker was interrupted") from None
         finally:
             writer.close()

@@ -1,7 +1,5 @@
 """The daemon's side of task file transfer. The file server process moves the data: see fileserver/main.py."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from taskd.config.settings import Config

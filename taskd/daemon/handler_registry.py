@@ -1,7 +1,5 @@
 """Derives task defaults and params validation for a handler type from what connected workers advertise."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from msgspec.structs import astuple

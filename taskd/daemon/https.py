@@ -4,8 +4,6 @@ A scheduler and a worker on the same machine share their settings, so they compe
 gets it, and the other takes over with the same certificate and tokens when the first exits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket
@@ -82,7 +80,7 @@ class HttpsServer:
         """Start serving. Return False if the port is in use or a disk hangs. Raises ConfigError."""
         try:
             certificate = await self._certificate_disk.run(self._load_certificate)
-        except (DiskUnresponsive, OSError):
+        except DiskUnresponsive, OSError:
             return False
         if self._is_closed:
             return False

@@ -1,7 +1,5 @@
 """Generates UUIDv7 task IDs (RFC 9562). They are time-ordered, so new rows append to the database's B-tree."""
 
-from __future__ import annotations
-
 from taskd.api.ids import FUTURE_S_MAX
 from taskd.client.ids import IdGenerator
 

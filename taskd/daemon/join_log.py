@@ -1,7 +1,5 @@
 """Logs which leader this node joined, and warns with advice while a worker cannot reach any scheduler."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 

@@ -3,8 +3,6 @@
 On such a machine `taskd.sock` points to the scheduler (default_socket.py), but services register with the worker.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -39,5 +37,5 @@ async def forward_to_local_worker(daemon_socket: str, request: ApiRequest, wait_
             session.request(request.method, url, data=request.body) as response,
         ):
             return ApiResponse(response.status, response.content_type, await response.read())
-    except (aiohttp.ClientError, OSError):
+    except aiohttp.ClientError, OSError:
         return error_response(no_worker)

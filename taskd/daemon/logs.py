@@ -5,8 +5,6 @@ that end up in a field are redacted. Lines are written straight to stderr, so th
 If the reader stalls, lines are dropped and counted so that the daemon does not block.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math
@@ -195,7 +193,7 @@ def _is_writable(stream: IO[str], wait_s: float) -> bool:
     poller = select.poll()
     try:
         poller.register(stream, select.POLLOUT)
-    except (OSError, ValueError):  # The stream is closed, or is not a file.
+    except OSError, ValueError:  # The stream is closed, or is not a file.
         return True
     return bool(poller.poll(wait_s * 1000))
 
@@ -208,6 +206,6 @@ def _is_journal(stream: IO[str], environ: Mapping[str, str]) -> bool:
     """
     try:
         stat = os.fstat(stream.fileno())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return environ.get("JOURNAL_STREAM") == f"{stat.st_dev}:{stat.st_ino}"

@@ -9,8 +9,6 @@ since a nightly schedule may be missing for weeks before a user notices. Two cas
 older copy of the same database, and loss of the whole directory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The daemon's lifecycle: opens its components in order (startup.py), serves, and closes them in reverse."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import faulthandler

@@ -7,8 +7,6 @@ therefore needs no state for a standby that responds but is not a replica. A sol
 open files can still be backed up.
 """
 
-from __future__ import annotations
-
 import asyncio
 
 from taskd.daemon.logs import log

@@ -4,8 +4,6 @@ Only the node that received the request knows its users and tokens, so the leade
 the node does not respond, the run starts anyway, because a schedule must not depend on one machine.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial
@@ -49,7 +47,7 @@ class AccessCheck:
                 response = await (
                     self.handle_request(request) if is_local else self._calls.send(access.node_id, request)
                 )
-        except (TaskdError, TimeoutError):
+        except TaskdError, TimeoutError:
             return False
         if response.stream is not None:
             await close_stream(response.stream)
@@ -78,5 +76,5 @@ class AccessCheck:
                 return self._can_connect(caller.user)
             now_utc = self._shell.utc()
             return any(token.id == caller.token and not token.has_expired(now_utc) for token in self._tokens.load())
-        except (ConfigError, OSError):
+        except ConfigError, OSError:
             return True  # An unreadable file does not count as a revocation.

@@ -6,8 +6,6 @@ like a dead one. Healthy means that data arrives from peers and the socket respo
 processes (taskd/util/system/hangs.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -189,7 +187,7 @@ class HealthCheck:
                     return (await reader.read(1024)).startswith(b"HTTP/1.1 ")
         except BlockingIOError:
             return True  # Any user can fill the accept queue, which must not get the daemon killed.
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             return False
 
 

@@ -1,7 +1,5 @@
 """The daemon's implementation of the API's service: the node-level part, combined with the cluster and task parts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress

@@ -3,8 +3,6 @@
 Differences are reported but not applied, because the file may be half edited and a reload also replaces the handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

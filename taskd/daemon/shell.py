@@ -4,8 +4,6 @@ Everything in one iteration is batched into one commit, one write per peer, and 
 effect exits the process before anything else is sent. The next process recovers from disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -9,8 +9,6 @@ EXPIRED_UTC. An archive may be marked only once it is settled, meaning that no w
 still arrive.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from dataclasses import dataclass, field

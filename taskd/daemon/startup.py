@@ -4,8 +4,6 @@ On-disk state is opened first, then all components are constructed and connected
 network.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

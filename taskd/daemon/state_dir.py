@@ -4,8 +4,6 @@ Only one daemon at a time can use a role's directory. The locks are flocks held 
 releases them however the process dies, and tasks do not inherit them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets
@@ -270,7 +268,7 @@ def _describe_lock_holder(path: Path) -> str:
     """Describe the process that holds a lock, including its host if remote. Return "" if unknown."""
     try:
         pid_text, _, host = path.read_text().strip().partition(" ")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return ""
     host_suffix = f" on {host}" if host and host != os.uname().nodename else ""
     return f" (process {pid_text}{host_suffix})" if pid_text.isdigit() else ""

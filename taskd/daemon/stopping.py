@@ -1,7 +1,5 @@
 """Graceful shutdown: waits for the tasks' grace period, and then for their result uploads."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil
@@ -90,7 +88,7 @@ def is_machine_shutting_down() -> bool:
             timeout=SYSTEMCTL_S_MAX,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return result.stdout.strip() == b"stopping"
 

@@ -1,7 +1,5 @@
 """Runs the node's database reads in the background with limited concurrency. Each read gets exactly one result."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from time import monotonic
@@ -50,7 +48,7 @@ class StoreReader:
                     stored_term := (await self._store.exchange_heartbeat(None)).term
                 ) != leading_term(self._node):
                     self._post_event(ev.LeaderSeen(stored_term))  # Another leader's rows must not count as ours.
-            except (StoreUnavailable, Overloaded):
+            except StoreUnavailable, Overloaded:
                 await asyncio.sleep(RETRY_S)
                 self.enqueue(read)
                 continue
@@ -101,7 +99,7 @@ class LeaderWatch:
         while True:
             try:
                 heartbeat = await self._store.exchange_heartbeat(leading_term(self._node))
-            except (StoreUnavailable, StoreError):
+            except StoreUnavailable, StoreError:
                 if self._failing_since is None:
                     self._failing_since = monotonic()
                 self._post_event(ev.LeaderSeen(None))

@@ -3,8 +3,6 @@
 This module only forwards what the node announces, which is already durable.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The API's task operations: requests become node events, and stored tasks are read from the database."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

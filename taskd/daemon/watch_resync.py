@@ -4,8 +4,6 @@ Watches are edge-triggered: they see the commits that this node makes or streams
 successor's commits, and receives their rows in pages or through a shared database, without an announcement.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from taskd.api.selection import ROW_BATCH_SIZE

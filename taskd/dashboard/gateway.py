@@ -4,8 +4,6 @@ It runs as the user who opened the dashboard, so the daemon sees that user. It m
 browser: the kernel identifies the user of each connection, and the browser identifies the origin of each request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math
@@ -188,7 +186,7 @@ class Gateway:
             raise MethodNotAllowed()
         try:
             code = json.loads(await request.read())["code"]
-        except (ValueError, KeyError, TypeError, RecursionError):
+        except ValueError, KeyError, TypeError, RecursionError:
             raise InvalidRequest('invalid request body: expected {"code": "..."}', field="code") from None
         secret = self._session.exchange(str(code), _now())
         if secret is None:

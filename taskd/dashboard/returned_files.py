@@ -3,8 +3,6 @@
 The dashboard process unpacks the archive, so that the daemon never parses data written by a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import tempfile

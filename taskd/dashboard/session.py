@@ -4,8 +4,6 @@ The URL that the browser opens contains a code. Because the URL stays in the ter
 is single-use and valid for only a minute. The page exchanges it for a secret, which it sends with each request.
 """
 
-from __future__ import annotations
-
 from hmac import compare_digest
 from secrets import token_urlsafe
 

@@ -1,7 +1,5 @@
 """Queries the kernel for the user at the other end of a local TCP connection."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import struct

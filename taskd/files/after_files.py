@@ -5,8 +5,6 @@ its directory and size. A result is followed by the input archives that its mani
 the archives; the shim unpacks them with the task's permissions.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -4,8 +4,6 @@ An archive is a tar file (tar.py) named by its SHA-256. The same files always pr
 uploaded only once. The readers must handle malicious archives.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -1,7 +1,5 @@
 """The leader's queries about attempt directories on a worker, and the worker's responses."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct

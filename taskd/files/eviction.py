@@ -3,8 +3,6 @@
 These functions are pure. See docs/decisions/0113-retention-and-eviction.md.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

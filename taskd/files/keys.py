@@ -1,7 +1,5 @@
 """Keys that authorize tasks to use files.sock, which the task's user may otherwise have no access to."""
 
-from __future__ import annotations
-
 import hmac
 import re
 from typing import NamedTuple

@@ -6,8 +6,6 @@ searched, because a program may also write to `../results`. Names are relative t
 This code runs as the task's user. The task can tamper with the record of known files, but only misleads itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

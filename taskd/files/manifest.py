@@ -7,8 +7,6 @@ The manifest follows the end of the tar data, where tar programs ignore it: msgp
 is written by a task and is untrusted.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import struct

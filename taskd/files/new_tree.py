@@ -1,7 +1,5 @@
 """Unpacks archives into a new directory on a worker. Ownership, devices and setuid bits are dropped."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -8,8 +8,6 @@ Braces are expanded first, as in bash: `*.{zip,html}`, `{01..10}`. A backslash i
 `[,]` and `[}]` to match those characters literally. As in bash, the results of brace expansion are called words.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
@@ -104,7 +102,9 @@ def generalize_placeholders(pattern: str) -> list[str]:
     """
     parts = _RANGE_WITH_PLACEHOLDER.sub("*", pattern).replace("{#}", "*").split("{}", ITEMS_MAX)
     parts[-1] = parts[-1].replace("{}", "*")
-    return ["".join(map(add, parts, (*items, ""))) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)]
+    return [
+        "".join(map(add, parts, (*items, ""), strict=True)) for items in product(("*", "*/**/*"), repeat=len(parts) - 1)
+    ]
 
 
 def split_parents(path: str) -> tuple[int, str]:

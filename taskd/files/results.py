@@ -6,8 +6,6 @@ from above that directory. A tar file should not contain `..`, so PARENT is used
 Symlinks are dereferenced, because a real symlink among the user's files could redirect later results.
 """
 
-from __future__ import annotations
-
 import errno
 import itertools
 import os

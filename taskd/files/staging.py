@@ -3,8 +3,6 @@
 This runs in the shim as the task's user, so it can read and write exactly what the command can.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

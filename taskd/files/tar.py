@@ -4,8 +4,6 @@ For small files, Python's `tarfile` spends more time on the headers than the ker
 compare this module with `tarfile` and GNU tar.
 """
 
-from __future__ import annotations
-
 import re
 import stat
 import struct

@@ -1,7 +1,5 @@
 """Uploads an attempt's results and snapshots to the file store. Runs in the shim, using blocking I/O."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

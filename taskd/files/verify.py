@@ -1,7 +1,5 @@
 """Verifies a stored file against its name, which is its SHA-256, while it is being read."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import io
@@ -76,7 +74,7 @@ def open_verified(descriptor: int, name: str) -> Iterator[BinaryIO]:
     with io.BufferedReader(reader, READ_BYTES) as file:
         try:
             yield file
-        except (OSError, ProtocolError):
+        except OSError, ProtocolError:
             reader.verify()
             raise
         reader.verify()

@@ -1,7 +1,5 @@
 """Writes archive members into a directory that already has files, either the user's or those sent with a task."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -4,8 +4,6 @@ The leader's file server queries its daemon, which reads the task's row. Every s
 attempts too, so the verdict does not depend on which leader assigned the attempt or on the worker's connection.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 from collections.abc import Callable

@@ -13,8 +13,6 @@ count against no quota and are evicted when the space is needed (eviction.py). A
 An archive is *cleaned* if a user deleted it with `taskd clean`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import json

@@ -1,7 +1,5 @@
 """Sends an archive to a client or another node. A corrupt archive never looks like a complete download."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -5,11 +5,8 @@ space, and never refetches one that it deleted. `taskd clean` applies to all sch
 offline. An eviction applies only to the scheduler that needed the space.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
-from typing import TypeVar
 
 import aiohttp
 import msgspec
@@ -27,8 +24,6 @@ LISTING_NAME = "old"  # `GET /v1/files/old`
 LOOKUP_NAME = "absent"  # `POST /v1/files/absent`
 LOOKUP_NAMES_MAX = 10_000
 EVICTABLE_SYNC_INTERVAL_S = 3600.0  # Schedulers also sync when they connect.
-
-_Response = TypeVar("_Response")
 
 
 class EvictableListing(Struct, frozen=True):
@@ -112,7 +107,7 @@ class EvictableReplicator:
             for port in self._other_schedulers.cluster.schedulers:
                 try:
                     await self.sync_with(port)
-                except (Unavailable, OSError):
+                except Unavailable, OSError:
                     delay_s = SYNC_INTERVAL_S
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self.compare_now.wait(), delay_s)
@@ -147,15 +142,15 @@ class EvictableReplicator:
 
         return sorted(filter(is_missing, remote.archives), key=lambda archive: archive.eviction_order, reverse=True)
 
-    async def _request(
+    async def _request[ResponseT](
         self,
         port: FilesPort,
         method: str,
         name: str,
         body: bytes | None,
-        response_type: type[_Response],
+        response_type: type[ResponseT],
         timeout_s: float,
-    ) -> _Response:
+    ) -> ResponseT:
         """Send a request to another scheduler and decode the response. Raises Unavailable."""
         async with self._other_schedulers.request(
             port, method, name, data=body, timeout=aiohttp.ClientTimeout(timeout_s)

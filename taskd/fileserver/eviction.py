@@ -5,8 +5,6 @@ upload's bytes arrive, so an upload that is declared but abandoned evicts nothin
 worker in the same daemon.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ The worker's caches and retained directories may share a disk with the store, bu
 (daemon/worker/evictor.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -12,8 +12,6 @@ evictable_replication.py defines two more requests.
 It also relays the streams of `taskd exec`, `-t` and `--port`: see streams.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -142,7 +140,7 @@ class FilesConnection(HttpConnection):
         assert isinstance(transport, asyncio.Transport)
         try:
             self._identify(transport.get_extra_info("socket"), transport.get_extra_info("ssl_object"))
-        except (Refused, OSError):
+        except Refused, OSError:
             transport.abort()
             return
         self.move_to_counter(self._file_server.connections)

@@ -5,14 +5,12 @@ archive list with the others' and fetches what it is missing, which recovers fro
 For evictable archives, see evictable_replication.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine
 from http import HTTPStatus
 from math import inf
-from typing import Any, TypeVar
+from typing import Any
 
 import aiohttp
 from msgspec import Struct
@@ -53,7 +51,6 @@ SIZE_HEADER = "X-Taskd-Size"  # Sent to a standby: the number of bytes to check 
 _SPACE_ERRORS_BY_STATUS = {kind.status: kind for kind in (TooLarge, DiskFull)}
 # A client waits for replication, with a total timeout of 30 s. An unresponsive standby fetches the archive later.
 _HEAD_TIMEOUT = aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S, sock_read=CONNECT_TIMEOUT_S)
-_Result = TypeVar("_Result")
 
 
 class Comparison(Struct, frozen=True, tag=True):
@@ -410,21 +407,21 @@ def _archive_count_text(count: int) -> str:
     return f"{count:,} archive{'s' if count > 1 else ''} of task files"
 
 
-async def _single_flight(
-    running: dict[str, asyncio.Task[_Result]], name: str, operation: Callable[[], Coroutine[Any, Any, _Result]]
-) -> _Result:
+async def _single_flight[Result](
+    running: dict[str, asyncio.Task[Result]], name: str, operation: Callable[[], Coroutine[Any, Any, Result]]
+) -> Result:
     """Run `operation` once for all concurrent callers with the same name. It continues if they are cancelled."""
     return await asyncio.shield(_start_once(running, name, operation))
 
 
-def _start_once(
-    running: dict[str, asyncio.Task[_Result]], name: str, operation: Callable[[], Coroutine[Any, Any, _Result]]
-) -> asyncio.Task[_Result]:
+def _start_once[Result](
+    running: dict[str, asyncio.Task[Result]], name: str, operation: Callable[[], Coroutine[Any, Any, Result]]
+) -> asyncio.Task[Result]:
     """Return the task in `running` for this name, starting `operation` if there is none. It removes itself when
     done.
     """
 
-    def on_done(task: asyncio.Task[_Result]) -> None:
+    def on_done(task: asyncio.Task[Result]) -> None:
         del running[name]
         if not task.cancelled():
             task.exception()  # Retrieve it, or asyncio logs the error when all callers are gone.

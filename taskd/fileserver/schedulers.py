@@ -2,8 +2,6 @@
 ports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

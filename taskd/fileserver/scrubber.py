@@ -4,8 +4,6 @@ A pack is otherwise verified only when it is downloaded, which is after the task
 removed, so that its next renewal fetches another replica, or makes the task upload those chunks again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -4,8 +4,6 @@ The leader's file server joins the ends; other nodes' file servers just forward 
 is a random secret that the leader gave to the client and to the attempt's worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

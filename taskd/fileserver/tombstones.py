@@ -4,8 +4,6 @@ A tombstone is an empty file REASON/NAME whose mtime is the deletion time. It le
 missing, and prevents the scheduler from refetching it from another.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Checks the `taskd` command that a service's users run."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -62,6 +60,6 @@ def read_version(command: Sequence[str]) -> str:
             timeout=TIMEOUT_S,
             check=True,
         )
-    except (subprocess.SubprocessError, OSError):
+    except subprocess.SubprocessError, OSError:
         return ""
     return process.stdout.decode().strip() if re.fullmatch(rb"taskd[ -~]*\n", process.stdout) else ""

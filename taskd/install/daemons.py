@@ -1,7 +1,5 @@
 """Starts an installed service's daemons, and queries systemd about them."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

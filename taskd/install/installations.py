@@ -5,8 +5,6 @@ taskd/install/deploy/program.py creates them. The command is a symlink to `curre
 installations. That distinguishes it from a command installed by another tool, such as uv.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

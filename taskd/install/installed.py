@@ -1,7 +1,5 @@
 """Finds the services installed on this machine, and the locations of their settings and state."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Stores the key received from another machine in the cluster."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

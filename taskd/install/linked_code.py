@@ -4,8 +4,6 @@ Anyone who can write there can run code in every process of that environment, by
 Python tries to import.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Gives each taskd installation one canonical path, whichever symlink, script or Python started it."""
 
-from __future__ import annotations
-
 import os
 import sys
 import sysconfig

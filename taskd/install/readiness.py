@@ -1,7 +1,5 @@
 """Finds the first problem that prevents an installed service from running a task."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time
@@ -9,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -33,8 +31,6 @@ ANNOUNCE_AFTER_S = 3.0  # A longer wait is announced.
 RESPONSE_TIMEOUT_S = 5.0
 POLL_S = 0.2
 _REQUEST_ERRORS = (TaskdError, OSError, msgspec.DecodeError)
-
-View = TypeVar("View")
 
 
 class ReadinessProblem(NamedTuple):
@@ -200,5 +196,5 @@ class Readiness:
         return closing(Transport(settings.socket_path(self.config.node, [role])))
 
 
-def _query(daemon: Transport, request: HttpRequest, response_type: type[View]) -> View:
+def _query[View](daemon: Transport, request: HttpRequest, response_type: type[View]) -> View:
     return msgspec.json.decode(daemon.request(request, Deadline(RESPONSE_TIMEOUT_S)), type=response_type)

@@ -1,7 +1,5 @@
 """The closing summary of `taskd install` and `taskd uninstall`: the machine's state, and the next step."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

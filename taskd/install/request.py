@@ -1,7 +1,5 @@
 """The parameters of an install, for both the system service and a user service."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 

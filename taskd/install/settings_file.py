@@ -1,7 +1,5 @@
 """Edits values in a settings file, preserving its comments."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 import tomlkit

@@ -1,7 +1,5 @@
 """Idempotent installation steps. Each checks whether it is already done, and prints what it does."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess
@@ -46,7 +44,7 @@ class InstallSteps:
     def read(self, name: str) -> str | None:
         try:
             return self._path(name).read_text()
-        except (OSError, UnicodeDecodeError):
+        except OSError, UnicodeDecodeError:
             return None
 
     def write(self, name: str, text: str) -> bool:

@@ -5,8 +5,6 @@ key, tasks and node IDs. `user_directories` are that user's directories, or None
 package" is the Debian package, and "the template" is the unit file taskd@.service.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Sequence

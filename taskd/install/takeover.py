@@ -1,7 +1,5 @@
 """Lets a service take over from the daemons that a user started, manually or as a user service."""
 
-from __future__ import annotations
-
 import json
 import os
 import pwd
@@ -191,7 +189,7 @@ def _lock_holder(lock: Path) -> int | None:
     try:
         pid = int(lock.read_text().partition(" ")[0])
         descriptors = list(Path(f"/proc/{pid}/fd").iterdir())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return pid if any(os.path.realpath(path) == os.path.realpath(lock) for path in descriptors) else None
 
@@ -205,7 +203,7 @@ def _count_running_tasks(directories: paths.BaseDirectories) -> int:
             try:
                 node_id = json.loads(transport.request(endpoints.cluster()))["node_id"]
                 running[node_id] = json.loads(transport.request(endpoints.node(str(node_id))))["running"]
-            except (TaskdError, OSError):
+            except TaskdError, OSError:
                 continue
             finally:
                 transport.close()

@@ -1,7 +1,5 @@
 """Frees a pool user (user_pool.py), so that it can be leased to another owner."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -3,8 +3,6 @@
 The sources are in taskd/systemd. They reference the program as /usr/bin/taskd, which is replaced by the actual path.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import stat

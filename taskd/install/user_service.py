@@ -4,8 +4,6 @@ The service uses the same settings and key as a daemon that this user starts man
 directory, unless the home directory is on a network file system.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import time

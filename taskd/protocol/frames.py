@@ -1,7 +1,5 @@
 """Wire framing: a four-byte big-endian length, followed by one msgpack message."""
 
-from __future__ import annotations
-
 import msgspec
 
 from taskd.errors import ProtocolError

@@ -5,8 +5,6 @@ field, or a wrong type closes the connection. Task IDs are 16 bytes (UUIDv7), ti
 sizes are in bytes. TaskSpec, Record, Outcome and Report (core/tasks/spec.py) are nested in messages as msgpack.
 """
 
-from __future__ import annotations
-
 import re
 from math import inf
 from typing import Annotated, Literal, TypeVar, Union

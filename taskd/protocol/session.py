@@ -9,8 +9,6 @@ violated the protocol) or Refused (the peer may not connect), the connection mus
 protocol version is sent a VersionRefusal, and is rejected once its own VersionRefusal arrives.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum, auto
 from math import floor

@@ -4,8 +4,6 @@ This format is frozen, because every future version must be able to read it: see
 therefore uses no types from messages.py, and ignores fields that later versions append.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

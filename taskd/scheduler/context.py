@@ -1,7 +1,5 @@
 """Scheduler state shared across all terms, and the state of one term as leader."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable
 from random import Random
 from typing import Any

@@ -3,8 +3,6 @@
 Rationale: docs/decisions/0058-per-owner-quotas.md.
 """
 
-from __future__ import annotations
-
 RESERVE_PARTS = 10  # One tenth of each limit is reserved for administrators.
 
 

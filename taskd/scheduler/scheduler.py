@@ -4,8 +4,6 @@ election/leadership.py decides which scheduler leads. While this scheduler leads
 Otherwise replication/standby.py maintains a replica.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

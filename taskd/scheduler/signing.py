@@ -7,8 +7,6 @@ assigns, and schedulers accept only signed terms and attempts from workers.
 The same secrets derive the task IDs for an Idempotency-Key, so that only schedulers can compute those IDs.
 """
 
-from __future__ import annotations
-
 import hmac
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b, blake2s

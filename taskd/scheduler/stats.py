@@ -1,7 +1,5 @@
 """The leader's metrics. They are plain numbers, so counting costs one addition."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """API schemas for the cluster: nodes, handlers, events and health. See also tasks.py."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 

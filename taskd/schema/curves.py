@@ -1,7 +1,5 @@
 """API schemas for curves: the metrics that commands print, plotted over steps or epochs."""
 
-from __future__ import annotations
-
 from taskd.schema.base import ResponseBody
 
 

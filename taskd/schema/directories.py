@@ -1,7 +1,5 @@
 """API schemas for the scratch directories that workers retain after commands exit. Sizes are in bytes."""
 
-from __future__ import annotations
-
 import builtins
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """API schemas for Slurm jobs, used by `squeue`, `sacct`, `scancel` and `scontrol`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Annotated, Literal
 

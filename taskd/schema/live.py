@@ -1,7 +1,5 @@
 """API schemas for live views of the cluster: the `GET /v1/live` summary and recent failures."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import field

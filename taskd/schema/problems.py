@@ -1,7 +1,5 @@
 """API schemas for problems, shared by the cluster view, the live summary and explanations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """API schemas for schedules."""
 
-from __future__ import annotations
-
 from typing import Annotated, Any, Literal
 
 import msgspec

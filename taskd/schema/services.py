@@ -1,7 +1,5 @@
 """API schemas for services: registration, discovery and call statistics."""
 
-from __future__ import annotations
-
 from typing import Annotated, Literal
 
 from msgspec import UNSET, Meta, UnsetType

@@ -4,8 +4,6 @@ Task IDs are UUIDs. Times in responses are UTC seconds since 1970; requests can 
 Durations are seconds or strings such as "1h30m", and sizes are bytes or strings such as "2GiB".
 """
 
-from __future__ import annotations
-
 import builtins
 from typing import Annotated, Any, Literal
 

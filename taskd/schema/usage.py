@@ -1,7 +1,5 @@
 """API schemas for resource usage accounting."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 from taskd.schema.base import ResponseBody

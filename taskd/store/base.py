@@ -3,8 +3,6 @@
 Commits are written one at a time, in order. Reads see only durable data and never wait for a writer.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, Protocol
 

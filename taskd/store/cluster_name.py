@@ -7,8 +7,6 @@ test's changes into the real cluster. A directory per name would be no better: a
 empty. The state is not tied to the key, because a lost key must be replaceable.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 from itertools import count

@@ -1,7 +1,5 @@
 """Schema migrations, which create a store's tables and upgrade those written by an older taskd."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from importlib.resources import files
 

@@ -1,7 +1,5 @@
 """Task search helpers shared by all stores."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

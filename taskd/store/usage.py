@@ -1,7 +1,5 @@
 """Sums the resources that stored tasks' attempts reserved and used. All stores call `sum_usage` on pages of rows."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Literal

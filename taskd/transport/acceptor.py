@@ -4,8 +4,6 @@ Sockets are accepted directly, because asyncio's server first creates a transpor
 flood, the kernel queues and then drops pending connections, so they never reach the event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -67,7 +65,7 @@ class Acceptor:
                 return
             try:
                 accepted, address = self._listener.accept()
-            except (BlockingIOError, InterruptedError):
+            except BlockingIOError, InterruptedError:
                 return
             except OSError as error:  # Usually an error of a connection that is already gone.
                 if error.errno in _EXHAUSTION_ERRNOS:

@@ -6,8 +6,6 @@ node was actually reached, each name has its own addresses, and only the most re
 A node is *verified* once we have reached it, and *unverified* if it has only been announced.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 from math import inf

@@ -3,8 +3,6 @@
 Writes are batched into one per event loop iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Records recent failures to reach schedulers, so that a node without a leader can report the cause."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ A target is either an address from the settings or the ID of a node that was dis
 Unverified nodes are dialed rarely and rate-limited, because any machine on the LAN can announce addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence
@@ -180,7 +178,7 @@ class Dialer:
             cause, problem = DialCause.NO_RESPONSE, "is not responding"
         except NotResolved as error:
             cause, problem = DialCause.NO_ADDRESS, f"cannot be resolved ({error})"
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             cause, problem = DialCause.NO_ADDRESS, "is not HOST:PORT"
         self._mesh.dial_errors.record(address, cause, problem, monotonic() + DIAL_ERROR_TTL_S)
         return None

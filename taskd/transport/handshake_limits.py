@@ -7,8 +7,6 @@ machine can connect concurrently. Addresses of known nodes have separate budgets
 lock them out.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections import OrderedDict
 

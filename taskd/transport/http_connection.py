@@ -1,7 +1,5 @@
 """The connection handler shared by taskd's HTTP servers: the API, the file server and the dashboard."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -11,8 +11,6 @@ cluster's file. Schedulers also keep the signing secret, because tasks can run f
 the key that was current when it started.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 import time

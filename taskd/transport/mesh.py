@@ -5,8 +5,6 @@ Discovery provides only hints; certificates prove a node's identity. handshake_l
 the listening port.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -4,8 +4,6 @@ A node that has found one scheduler thus finds all of them, even on a LAN withou
 addresses are only hints. They also tell a node which schedulers it should be able to reach.
 """
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ Such a node retries every few seconds, so one that stops retrying is dropped. Po
 ignored. Times are monotonic.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 from msgspec import Struct

@@ -1,7 +1,5 @@
 """Logs rejected connections, throttled to one line per minute per source."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Resolves host names with a timeout, because a name server can be slow or unresponsive."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -3,8 +3,6 @@
 Connections stay open as long as their key is accepted, and new connections use an accepted key.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 

@@ -8,8 +8,6 @@ schedulers, but it cannot sign a scheduler certificate. Ed25519 is deterministic
 so all nodes derive identical CA certificates.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """A token bucket for rate limiting. Pure: callers pass the monotonic time in seconds as `now`."""
 
-from __future__ import annotations
-
 
 class TokenBucket:
     """Holds up to `burst` tokens. Starts full and refills at `rate` tokens per second."""

@@ -1,7 +1,5 @@
 """Output that grows while a test follows it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Runs a test on uvloop, as in production, and on the standard library's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

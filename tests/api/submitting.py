@@ -1,7 +1,5 @@
 """Helpers that submit tasks to the fake service and inspect the outcome."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from taskd.core.tasks.spec import TaskSpec, decode_spec

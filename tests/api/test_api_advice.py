@@ -1,7 +1,5 @@
 """Following the advice in a rejection yields an accepted request for the intended task."""
 
-from __future__ import annotations
-
 import tomllib
 from operator import attrgetter
 

@@ -1,7 +1,5 @@
 """Eviction of anonymous connections, and certificate creation by daemons that start concurrently."""
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

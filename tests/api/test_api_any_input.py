@@ -1,7 +1,5 @@
 """Fuzzes the API: no input may cause a 500 or store an unvalidated task."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The API's HTTP layer, over a real Unix socket."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

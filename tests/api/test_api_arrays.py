@@ -1,7 +1,5 @@
 """Arrays and task dependencies: submission, validation, array task views, and retries."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import zlib

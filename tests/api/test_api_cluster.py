@@ -1,7 +1,5 @@
 """Nodes, the cluster, events, and the health routes of a node."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Routing, permissions, relaying, and the error format."""
 
-from __future__ import annotations
-
 import json
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The HTTP API reference mentions only routes that exist. GET /openapi.json has the complete list."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Task files in the API: validation of submissions, and who can see archive digests."""
 
-from __future__ import annotations
-
 import gzip
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Task IDs derived from a request are stable across resends and never overlap with another request's."""
 
-from __future__ import annotations
-
 from uuid import RFC_4122, UUID
 
 import pytest

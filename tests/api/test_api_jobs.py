@@ -1,7 +1,5 @@
 """Slurm job numbers: a number never resolves to the wrong task."""
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

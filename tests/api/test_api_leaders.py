@@ -1,7 +1,5 @@
 """Requests during leader changes: every leader derives the same tasks, and standbys serve some reads."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Routes for live views: the dashboard summary, failures by cause, array summaries, and the current user."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.api.endpoints import live, tasks

@@ -1,7 +1,5 @@
 """The `notify` tasks that submissions and retries add."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The OpenAPI document is complete, self-contained, and matches the API's behavior."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Task output: from the record or the worker, for one attempt or across retries, for one stream or both."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 from collections.abc import AsyncIterator

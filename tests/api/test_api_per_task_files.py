@@ -1,7 +1,5 @@
 """Validation of per-task files in arrays, and of files from upstream tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Who may replace the files of a retry, and which snapshot a task resumes from."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Which prerequisites and dependents a retry includes, and which it reports."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any

@@ -1,7 +1,5 @@
 """Schedules over HTTP: permissions, validation, and the tasks that a run creates."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import pairwise
 from typing import Any

@@ -1,7 +1,5 @@
 """Who may attach to a task, and which tasks can have a terminal or a port."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Task submission: the spec that a request produces, and which field each rejection identifies."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 from typing import Any

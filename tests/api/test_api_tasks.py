@@ -1,7 +1,5 @@
 """Listing, showing, explaining, cancelling and retrying tasks, including permissions and task selection."""
 
-from __future__ import annotations
-
 import tracemalloc
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Authentication at the Unix socket, and the permissions of the socket file."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

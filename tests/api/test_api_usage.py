@@ -1,7 +1,5 @@
 """GET /v1/usage: time range parsing and the row limit."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.fake_service import NOW_UTC, FakeService

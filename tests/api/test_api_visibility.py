@@ -1,7 +1,5 @@
 """`[api] read = "own"`: Bob calls every route, and no response reveals what Alice's tasks do."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

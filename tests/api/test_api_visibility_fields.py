@@ -4,8 +4,6 @@ Each test redacts two records that differ in every field, and lists the fields t
 generated from their types, so the tests cover a new field without being changed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from enum import Enum
 from typing import Any, cast

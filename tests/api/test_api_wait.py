@@ -1,7 +1,5 @@
 """Waiting for tasks: single responses, streamed lines, timeouts and daemon shutdown."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import ANY

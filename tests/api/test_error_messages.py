@@ -1,7 +1,5 @@
 """msgspec validation errors from real decoders are translated into human-readable messages."""
 
-from __future__ import annotations
-
 import re
 from typing import Annotated, Literal
 

@@ -1,7 +1,5 @@
 """A node reports a problem when requests of one kind keep failing, unless the cause is external."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.api import failed_requests

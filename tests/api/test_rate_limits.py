@@ -1,7 +1,5 @@
 """Per-user request rate limits."""
 
-from __future__ import annotations
-
 from taskd.api.server.rate_limits import BUCKETS_MAX, BURST_S, UserLimits
 
 

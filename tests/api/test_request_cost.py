@@ -1,7 +1,5 @@
 """Requests are validated on the leader's event loop, so validation must be linear in their size."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

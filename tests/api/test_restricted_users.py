@@ -1,7 +1,5 @@
 """[api.restricted_users] denies by default. The cases are generated from all routes and all fields of a submission."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -4,8 +4,6 @@ Each route gets hostile values in each field, from authorized and unauthorized c
 of the longest event loop iteration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Long work is split into time slices, and limited resources are shared fairly."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Parsing, validation and formatting of durations, sizes and timestamps."""
 
-from __future__ import annotations
-
 import time
 from datetime import UTC, datetime, timedelta, timezone
 from zoneinfo import ZoneInfo

@@ -1,7 +1,5 @@
 """The example applications, and the recipes of docs/how-to/web-applications.md, with the real frameworks."""
 
-from __future__ import annotations
-
 import gzip
 import json
 import os

@@ -1,7 +1,5 @@
 """The study of docs/how-to/experiment-tools.md, with the real Optuna."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,6 @@
 """Misbehaving handlers for test_handlers.py."""
 
 # ruff: noqa
-from __future__ import annotations
 
 import ctypes
 import gc

@@ -3,8 +3,6 @@
 This file is both a handler module and a script that reads its seed from the SEED variable.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import json

@@ -1,7 +1,5 @@
 """A raw client for the peer port that uses any stolen key, blocking sockets and a unique source address."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Builds raw HTTP requests, and measures the daemon's peak memory."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

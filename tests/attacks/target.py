@@ -1,7 +1,5 @@
 """The daemon whose peer port is attacked, and the identities of its attackers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

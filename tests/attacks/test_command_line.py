@@ -4,8 +4,6 @@ Each case has the arguments, the exit code and an expected substring. The output
 control character.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

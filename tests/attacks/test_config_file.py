@@ -4,8 +4,6 @@ Each case has the file's content and the expected message of `taskd config check
 its exit code, and never prints a traceback. Some cases are valid and must remain so.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import subprocess

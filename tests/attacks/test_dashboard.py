@@ -1,7 +1,5 @@
 """Attacks on `taskd dashboard` by other local users and by cross-origin pages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

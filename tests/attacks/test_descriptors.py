@@ -1,7 +1,5 @@
 """A local user attaches file descriptors whose last close blocks. The daemon must never be the one that blocks."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """An application installed with `pip install -e` alongside taskd must not give its author root access."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -4,8 +4,6 @@ Each case has a handler from hostile_handlers.py and its task's allowed final st
 must succeed again soon, and the daemon must not restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

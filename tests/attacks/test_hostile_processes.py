@@ -4,8 +4,6 @@ The worker must stay in service, the standby must stay in sync, and another user
 FUZZ_SEEDS=1000 pytest -m slow tests/attacks/test_hostile_processes.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

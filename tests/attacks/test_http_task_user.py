@@ -1,7 +1,5 @@
 """An HTTP task on a worker that runs as root must not reach local services as root."""
 
-from __future__ import annotations
-
 import pwd
 import socket
 

@@ -3,8 +3,6 @@
 Afterward, there must be no internal errors, memory must be within its limit, and the daemon must still run tasks.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import socket

@@ -1,7 +1,5 @@
 """A client that requests large results repeatedly and never reads them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """On a multihomed machine, only the scheduler ports and mDNS are open."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

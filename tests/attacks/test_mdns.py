@@ -2,8 +2,6 @@
 afterward.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import socket

@@ -4,8 +4,6 @@ Every response must have a documented status, content type and schema. No reques
 role may exceed its permissions. The daemon has no worker, so submitted tasks never run.
 """
 
-from __future__ import annotations
-
 import json
 import warnings
 from collections.abc import Iterator

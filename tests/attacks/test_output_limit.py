@@ -1,7 +1,5 @@
 """A sweep with heavy output must not fill the worker's disk."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -4,8 +4,6 @@ After each table of cases, the process and term must be unchanged, memory must b
 no internal errors and one line per source, and tasks must still run.
 """
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Callable, Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A user who exhausts the task, shape and schedule quotas must not block other users or the administrator."""
 
-from __future__ import annotations
-
 import pwd
 
 from tests.support.cluster import eventually

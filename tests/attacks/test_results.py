@@ -3,8 +3,6 @@
 The task must end up in an expected state and remain readable through the API.
 """
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Iterator

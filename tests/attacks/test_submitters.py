@@ -1,7 +1,5 @@
 """A stolen worker key must not allow impersonation on a worker that runs tasks as their submitters."""
 
-from __future__ import annotations
-
 import grp
 import json
 import pwd

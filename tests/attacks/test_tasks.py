@@ -3,8 +3,6 @@
 Afterward, the daemon must be the same process and still be responsive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Fixtures for a fake daemon and for running the CLI, in-process or as a subprocess."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs the CLI in a pseudo-terminal."""
 
-from __future__ import annotations
-
 import os
 import pty
 import subprocess

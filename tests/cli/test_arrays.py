@@ -1,7 +1,5 @@
 """CLI tests for arrays and task dependencies."""
 
-from __future__ import annotations
-
 import io
 import json
 import signal

@@ -1,7 +1,5 @@
 """CLI tests for queues, schedules, nodes, cluster status, keys, tokens, config and doctor."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

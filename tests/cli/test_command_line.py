@@ -1,7 +1,5 @@
 """General CLI behavior: help, errors, exit codes, terminal output and import cost."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Output and shutdown of the `taskd dashboard` process."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

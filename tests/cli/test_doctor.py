@@ -1,7 +1,5 @@
 """Findings of `taskd doctor` on a fake filesystem root."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests of `taskd forward` that need no database. The rest are in tests/postgres."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

@@ -1,7 +1,5 @@
 """Short and full help of commands with many options."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 These tests only parse the suggested commands; tests/e2e/test_advice.py executes it.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A time without a zone is interpreted as local time, however it is passed."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Commands redact passwords in URLs and suggest --secret for password-like variables."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`taskd run`: output, exit codes, Ctrl-C and daemon restarts."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

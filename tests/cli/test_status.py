@@ -1,7 +1,5 @@
 """`taskd status`, with and without --watch."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

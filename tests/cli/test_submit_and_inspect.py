@@ -1,7 +1,5 @@
 """CLI tests for submitting, inspecting, waiting for, cancelling and retrying tasks."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

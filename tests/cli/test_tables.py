@@ -1,7 +1,5 @@
 """Table layout in an 80-column terminal."""
 
-from __future__ import annotations
-
 import sys
 
 import click

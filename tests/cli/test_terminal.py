@@ -1,7 +1,5 @@
 """Escaping of task output in terminals and pipes."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

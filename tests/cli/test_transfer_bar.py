@@ -1,7 +1,5 @@
 """The upload and download progress bar."""
 
-from __future__ import annotations
-
 from taskd.cli.files import TransferBar
 
 MIB = 1 << 20

@@ -1,7 +1,5 @@
 """Fake daemon fixture for the client tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

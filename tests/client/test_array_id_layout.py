@@ -1,7 +1,5 @@
 """The core, the client and the PostgreSQL queries each encode the bit layout of array IDs, and must agree."""
 
-from __future__ import annotations
-
 import re
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Arrays, dependencies and batches in the sync and async clients."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from base64 import b64decode

@@ -1,7 +1,5 @@
 """The asyncio client, tested against the fake daemon."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import math

@@ -1,7 +1,5 @@
 """The blocking client, tested against a fake daemon with real sockets, HTTP and restarts."""
 
-from __future__ import annotations
-
 import _thread
 import math
 import os

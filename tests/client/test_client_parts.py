@@ -1,7 +1,5 @@
 """Pure client components (IDs, map windows, line splitting, retry budget), and the client's import cost."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

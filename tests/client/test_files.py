@@ -2,8 +2,6 @@
 controls them.
 """
 
-from __future__ import annotations
-
 import errno
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Expansion of --each arguments into the commands of array tasks."""
 
-from __future__ import annotations
-
 import json
 import random
 import shlex

@@ -1,7 +1,5 @@
 """The client's HTTP/1.1 parser accepts responses split at any byte, and rejects invalid input instead of blocking."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest
@@ -56,7 +54,7 @@ def test_arbitrary_bytes_parse_or_raise(data: bytes) -> None:
     try:
         reader.feed(data or b"x")
         reader.feed(b"")
-    except (ProtocolError, ConnectionLost):
+    except ProtocolError, ConnectionLost:
         return
     assert reader.is_complete
 

@@ -1,7 +1,5 @@
 """micromamba runs on workers, so only a download with the pinned checksum is used."""
 
-from __future__ import annotations
-
 import hashlib
 import platform
 import tarfile

@@ -1,7 +1,5 @@
 """The client must not depend on Linux-only features. `make test-windows` runs it under a real Windows Python."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Default directories and daemon socket discovery."""
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

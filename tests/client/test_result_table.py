@@ -1,7 +1,5 @@
 """The result table and final summary of an array."""
 
-from __future__ import annotations
-
 import math
 from fractions import Fraction
 from itertools import product

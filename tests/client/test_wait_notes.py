@@ -1,7 +1,5 @@
 """Status messages shown while a task waits to start."""
 
-from __future__ import annotations
-
 from taskd.client.wait_notes import WaitNotes
 
 

@@ -1,7 +1,5 @@
 """Fetching from a task's directory on a worker either writes complete files or reports what is missing."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import tarfile

@@ -1,7 +1,5 @@
 """Detection of the local time zone."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from importlib.resources import files

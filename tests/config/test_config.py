@@ -1,7 +1,5 @@
 """Settings: precedence, validation errors, and consistency of the bundled taskd.toml with the code."""
 
-from __future__ import annotations
-
 import tomllib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Worker hours: when a worker is unavailable, and for how long."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Following the advice in a configuration error yields a valid setting with the intended value."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

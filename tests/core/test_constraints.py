@@ -1,7 +1,5 @@
 """Constraint parsing, validation and label matching."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

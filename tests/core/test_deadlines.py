@@ -1,7 +1,5 @@
 """Model-based tests of Deadlines against a dict."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Event and message dispatch tables. mypy does not check that each key matches its handler's parameter type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, get_args, get_type_hints
 

@@ -1,7 +1,5 @@
 """Model-based tests of PackedSet against a sorted list."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 
 from hypothesis import given

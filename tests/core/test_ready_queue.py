@@ -1,7 +1,5 @@
 """The ready queue: ordering, scheduling classes and their eviction."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Retry accounting and backoff delays."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

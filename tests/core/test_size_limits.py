@@ -1,7 +1,5 @@
 """Every row and message must fit in a frame and be decodable, whatever users, tasks and workers send."""
 
-from __future__ import annotations
-
 import zlib
 from math import nan
 

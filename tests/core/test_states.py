@@ -1,7 +1,5 @@
 """The task state machine: only listed transitions happen, all of them are exercised, and final states are terminal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

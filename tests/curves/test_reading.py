@@ -1,7 +1,5 @@
 """Parsing metrics from task output and building curves from them."""
 
-from __future__ import annotations
-
 import json
 import math
 import os

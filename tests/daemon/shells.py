@@ -1,7 +1,5 @@
 """Fixtures for a real Shell with a fake store and a fake mesh."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager

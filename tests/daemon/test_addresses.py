@@ -1,7 +1,5 @@
 """Known node addresses are persisted across restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Result archives are retained until their space is needed, and deleted archives never reappear. Time is simulated."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The audit log: record format, rotation, and the data that it must never contain."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

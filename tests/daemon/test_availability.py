@@ -1,7 +1,5 @@
 """A worker pause expires automatically, and a corrupt pause file does not prevent startup."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

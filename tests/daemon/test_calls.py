@@ -1,7 +1,5 @@
 """Calls between two real endpoints connected in memory. Messages arrive on the next event loop iteration."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """Worker capacity: detected from /proc and cgroups, or configured."""
 
-from __future__ import annotations
-
 import os
 import platform
 import socket

@@ -1,7 +1,5 @@
 """Detection of wall clock jumps."""
 
-from __future__ import annotations
-
 from taskd.daemon.status.clock_jumps import ACCEPTED_AFTER_S, ClockJumpDetector
 
 

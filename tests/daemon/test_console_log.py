@@ -1,7 +1,5 @@
 """Human-readable log output when taskd runs in a terminal."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A worker's physical GPUs: which are advertised and which are held by attempts."""
 
-from __future__ import annotations
-
 from taskd.config.settings import WorkerSection
 from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import TaskSpec, to_milli_units

@@ -1,7 +1,5 @@
 """A user daemon refuses to start with empty state if its previous state is in another directory."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable
 from contextlib import closing

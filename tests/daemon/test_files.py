@@ -1,7 +1,5 @@
 """The daemon deletes only unused archives, and starts and stops the file server."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

@@ -1,7 +1,5 @@
 """The `outcome` label of `taskd_tasks_finished_total`."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from taskd.core.tasks.spec import Backoff, Condition, Outcome

@@ -1,7 +1,5 @@
 """Which GPUs a worker offers in each hardware and driver state, using a fake filesystem root and a fake nvidia-smi."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """GPU monitoring with a real supervisor and a fake nvidia-smi."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The dashboard and alerts in examples/grafana use only metrics and labels that taskd exports."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Resolving a task type's declared defaults when workers advertise different ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.daemon.handler_registry import find_handler

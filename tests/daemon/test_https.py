@@ -2,8 +2,6 @@
 frees up.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Task IDs are unique, ordered and timestamped."""
 
-from __future__ import annotations
-
 import copy
 from uuid import RFC_4122, UUID
 

@@ -1,7 +1,5 @@
 """Providing dependency results and input files to an attempt, and handling failures to fetch them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Log output: one readable line per event, safe from injection, and free of secrets."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

@@ -1,7 +1,5 @@
 """State in an obsolete development format is rejected, and its files are left unchanged."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

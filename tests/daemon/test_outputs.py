@@ -1,7 +1,5 @@
 """Reading a worker's output response uses bounded memory, whatever the worker sends."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import aclosing

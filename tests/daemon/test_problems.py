@@ -1,7 +1,5 @@
 """The problem list, given hostile nodes and checks that raise."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Requests that span a failover: the new leader responds, and the client sees a single response."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from typing import Any

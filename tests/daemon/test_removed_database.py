@@ -1,7 +1,5 @@
 """A standby whose database was deleted exits only after the leader has all its commits."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

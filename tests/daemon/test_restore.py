@@ -1,7 +1,5 @@
 """Backup files and `taskd restore`, which is atomic and never deletes existing state."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """What a `resume` task is restored from after a power loss, or when part of the cluster is unresponsive."""
 
-from __future__ import annotations
-
 import os
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """DaemonService: scheduler lag, cluster health, reads on non-leaders, and submission."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

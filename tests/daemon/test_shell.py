@@ -1,7 +1,5 @@
 """The shell around a real node: event posting, and handling of disk, clock and internal failures."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

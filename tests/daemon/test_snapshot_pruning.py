@@ -1,7 +1,5 @@
 """Each scheduler prunes superseded snapshots from a real file server, based on its own database."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

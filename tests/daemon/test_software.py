@@ -1,7 +1,5 @@
 """Named software environments on a worker."""
 
-from __future__ import annotations
-
 import os
 import threading
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Configuration passed to the daemon's components at startup."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

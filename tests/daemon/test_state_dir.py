@@ -1,7 +1,5 @@
 """The state directory: one daemon per role, a stable identity across restarts, and exclusive use of the socket."""
 
-from __future__ import annotations
-
 import os
 import socket
 import stat

@@ -1,7 +1,5 @@
 """Tests for StoreReader: concurrency is limited, and each result or failure is posted as an event."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

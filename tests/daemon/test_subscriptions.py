@@ -1,7 +1,5 @@
 """Subscriptions: watches, event streams, and waiting for a leader."""
 
-from __future__ import annotations
-
 import asyncio
 from uuid import UUID
 

@@ -1,7 +1,5 @@
 """Tests for the dashboard summary: machines, users, and wait reasons consistent with `taskd explain`."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for systemd notifications, over a real datagram socket, and for the daemon's health check."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

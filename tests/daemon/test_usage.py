@@ -1,7 +1,5 @@
 """Tests for a worker's usage measurements and change reporting, against a fake /proc."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for worker health, with a real supervisor. See e2e/test_broken_workers.py for real disks and limits."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

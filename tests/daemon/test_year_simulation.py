@@ -5,8 +5,6 @@ many small tasks and one three-week sweep. The standby is down for a month. The 
 each day.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The dashboard in a real browser: Debian's chromium, driven by Playwright. `make test-web` runs these tests."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

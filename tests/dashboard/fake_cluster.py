@@ -3,8 +3,6 @@
 Responses are generated from a few tables with a fixed seed. No tasks run.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

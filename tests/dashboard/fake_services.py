@@ -1,7 +1,5 @@
 """Responses of GET /v1/services that a real cluster would need 15 minutes or hundreds of services to produce."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Fake sweeps with results, for screenshots and tests of large tables."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections import Counter

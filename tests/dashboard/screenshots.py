@@ -3,8 +3,6 @@
 The three-machine cluster uses real daemons and real sweeps. The hundred-machine cluster is fake.
 """
 
-from __future__ import annotations
-
 import argparse
 import math
 import os

@@ -1,7 +1,5 @@
 """Tests for the queues, schedules and usage pages, with real daemons."""
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the training curves of a running sweep and its tasks."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Callable, Iterator

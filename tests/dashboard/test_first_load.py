@@ -1,7 +1,5 @@
 """Tests for the assets that a browser loads before it shows the first page."""
 
-from __future__ import annotations
-
 import gzip
 import re
 

@@ -1,7 +1,5 @@
 """Tests for the gateway between browser and daemon, without a browser. See tests/attacks for rejected requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """Tests for the main dashboard pages, with real daemons."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable

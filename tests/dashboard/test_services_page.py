@@ -1,7 +1,5 @@
 """Tests for the Services page and the search by type. They use real daemons and services unless they need history."""
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -1,7 +1,5 @@
 """Tests the commands in docs/how-to/dashboard.md with a real ssh and sshd."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Tests for the sweep page: its table, plot, failures and CSV export."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

@@ -1,7 +1,5 @@
 """Tests for a user's view of their own tasks: sweeps on the overview, and a task's files."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import sys

@@ -1,7 +1,5 @@
 """Tests for discovery: address selection, and mDNS peers that find each other over loopback."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

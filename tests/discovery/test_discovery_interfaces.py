@@ -1,7 +1,5 @@
 """Tests mDNS between two LAN hosts when one host's interface changes but its address does not."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

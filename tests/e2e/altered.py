@@ -6,8 +6,6 @@ how long it takes for an idle reservation and a stopped worker to be reported as
 both how long a task waits before it preempts others and how long those must have run.
 """
 
-from __future__ import annotations
-
 import os
 import runpy
 import time

@@ -1,7 +1,5 @@
 """Fixtures that provide clusters of real daemons."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path

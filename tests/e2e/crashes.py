@@ -5,8 +5,6 @@ must finish exactly once, with the same outcome in all stores. The simulator inj
 (tests/sim/send_crashes.py); here each scenario has a single crash.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Handlers that workers run in the end-to-end tests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import runpy

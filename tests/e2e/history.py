@@ -5,8 +5,6 @@ counted independently of taskd. Afterward, every scheduler's database is read di
 running.
 """
 
-from __future__ import annotations
-
 import http.client
 import itertools
 import json

@@ -1,7 +1,5 @@
 """One row per submission field. test_every_option.py runs each through a cluster."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 import time

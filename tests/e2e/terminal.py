@@ -1,7 +1,5 @@
 """Runs the commands of a Markdown page in terminals and compares their output with the page."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Tests the README's quick start: tasks from a machine with only the worker key cannot reach the scheduler key."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from typing import Any

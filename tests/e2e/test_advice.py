@@ -1,7 +1,5 @@
 """Tests messages that suggest a command or option: following the advice must fix the problem."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Tests the features that web applications need: retries, concurrent calls, logs, hooks, deploys and rate limits."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Tests an array across leader crashes and network partitions."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 

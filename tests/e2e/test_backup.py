@@ -1,7 +1,5 @@
 """Tests for backing up running schedulers and restoring clusters from backups."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import sqlite3

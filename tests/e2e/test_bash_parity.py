@@ -3,8 +3,6 @@
 Intentional differences are listed in docs/reference/task-environment.md, under "Differences from a shell".
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests that a broken worker accepts no tasks, rejects those it has not started, and recovers automatically."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

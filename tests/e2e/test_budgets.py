@@ -7,8 +7,6 @@ to see the counts. tests/scheduler/test_prefetch.py limits the messages and comm
 The bulk budgets have more headroom, because a busy machine sends smaller batches, which cost more per task.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import statistics

@@ -1,7 +1,5 @@
 """Tests that a state directory is tied to one cluster name, and that the advice in the mismatch error works."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests corrupt archives and unpacked data on real daemons. No task may start on bad data or wait forever."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

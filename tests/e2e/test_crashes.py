@@ -1,7 +1,5 @@
 """Tests kill -9 under load: every acknowledged task finishes, with exactly one recorded success."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests metrics and curves with real daemons: while tasks run, after they finish, and during failures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

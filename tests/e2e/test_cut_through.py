@@ -1,7 +1,5 @@
 """Tests that a waiting client's node downloads a result while the worker is still uploading it."""
 
-from __future__ import annotations
-
 import filecmp
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests multi-part data sets on real daemons: an edit transfers little, and no failure gives a task wrong data."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

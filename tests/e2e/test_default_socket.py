@@ -1,7 +1,5 @@
 """`taskd.sock` stays reachable as long as any daemon is running on the machine."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import random
@@ -32,7 +30,7 @@ def daemons(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Daem
 def responding_roles(daemon: Daemon) -> str | None:
     try:
         return ",".join(daemon.ok("GET", "/v1/cluster")["roles"])
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return None
 
 

@@ -1,7 +1,5 @@
 """Tests that result files arrive however the command exits, even if the upload outlasts every grace period."""
 
-from __future__ import annotations
-
 import json
 import os
 import random

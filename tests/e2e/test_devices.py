@@ -1,7 +1,5 @@
 """Tests for the GPUs and named software that a worker gives its tasks. The GPUs and nvidia-smi are fake."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

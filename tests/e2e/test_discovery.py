@@ -1,7 +1,5 @@
 """Tests that nodes discover each other given only a role and a shared key."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

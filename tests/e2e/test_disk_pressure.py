@@ -1,7 +1,5 @@
 """Tests a worker whose disk is nearly or completely full, on a real ext4 file system with non-root tasks."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

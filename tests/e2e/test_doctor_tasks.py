@@ -1,7 +1,5 @@
 """Tests the smoke-test tasks that `taskd doctor` runs on real workers."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

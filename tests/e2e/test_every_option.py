@@ -4,8 +4,6 @@ Each row of option_rows.py is submitted from the command line and from Python, f
 drained. Then the scheduler restarts and the tasks run. `show` must display the field, and the task must observe it.
 """
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the examples work as documented."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

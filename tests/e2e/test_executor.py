@@ -1,7 +1,5 @@
 """Tests `taskd.Executor` against real daemons."""
 
-from __future__ import annotations
-
 import importlib
 import multiprocessing
 import os

@@ -1,7 +1,5 @@
 """Tests that the output of calls reaches the calling program, as with ProcessPoolExecutor and spawn."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 For a longer search: TASKD_TESTS_EXAMPLES=300 make test-slow ARGS="-k generated_programs"
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

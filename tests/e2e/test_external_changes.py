@@ -1,7 +1,5 @@
 """Tests for files that change or disappear under a running daemon: settings, certificate, database and file store."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shutil

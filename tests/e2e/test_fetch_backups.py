@@ -1,7 +1,5 @@
 """Tests that fetching produces the same tree as a local run, and backs up the files that it replaces."""
 
-from __future__ import annotations
-
 import shlex
 import shutil
 import subprocess

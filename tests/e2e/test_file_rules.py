@@ -1,7 +1,5 @@
 """Tests where input files arrive, the warnings about missing files, and the protection of local files."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

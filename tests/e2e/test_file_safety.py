@@ -4,8 +4,6 @@ Declared outputs, checkpoints and local files may disappear only through the use
 back up and report any file that it replaces. The checks are in tests/support/file_safety_model.py.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that file servers start on demand and that archives survive a leader crash."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the files of a `resume` task whose machine was lost can be fetched from its latest snapshot."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

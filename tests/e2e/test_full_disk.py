@@ -1,7 +1,5 @@
 """Tests a daemon with both roles on a small, separate file system that really fills up."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

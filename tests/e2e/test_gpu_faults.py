@@ -1,7 +1,5 @@
 """Tests GPUs that fail while real daemons have tasks for them. nvidia-smi and the CUDA driver are fake."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests --each on real daemons, from the command line to the results table."""
 
-from __future__ import annotations
-
 import csv
 import fcntl
 import json

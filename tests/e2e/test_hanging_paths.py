@@ -1,7 +1,5 @@
 """Tests daemons whose configured paths, except the state directory, are on a file system that stops responding."""
 
-from __future__ import annotations
-
 import http.client
 import json
 import os

@@ -1,7 +1,5 @@
 """Tests that the history checker accepts a correct history and detects each kind of violation."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from contextlib import closing

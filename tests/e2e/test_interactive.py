@@ -1,7 +1,5 @@
 """Tests `taskd exec`, `taskd run -t`, `--port` and `srun --pty`, with client, leader and task on separate nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Tests rotating the cluster key under a running task, using the operator's commands on real daemons."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests the simulated LAN's faults: each cuts exactly the intended links and can be repaired."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

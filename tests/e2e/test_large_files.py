@@ -3,8 +3,6 @@
 `make bench NAME=large-files` measures the daemons' memory use.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

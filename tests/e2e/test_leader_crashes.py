@@ -1,7 +1,5 @@
 """Tests leader crashes before and after a commit. See tests/e2e/crashes.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.crashes import COMMITS, crash_at_failpoint

@@ -1,7 +1,5 @@
 """Tests that a node that lost its state is not mistaken for a new node."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """What a worker evicts when it is low on disk space, with real daemons, real file systems and two users."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

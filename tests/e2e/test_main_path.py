@@ -1,7 +1,5 @@
 """Tests the main path with real daemons: commands, handlers and HTTP calls from submission to recorded result."""
 
-from __future__ import annotations
-
 import asyncio
 import http.server
 import json

@@ -1,7 +1,5 @@
 """Tests that slow, numerous or disconnecting clients do not affect others or leak resources."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import socket

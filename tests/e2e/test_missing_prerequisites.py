@@ -1,7 +1,5 @@
 """Real workers without a shared directory or a secret: no task is lost, and the status identifies the machine."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """--notify with real daemons, and with real HTTP and SMTP servers on loopback."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

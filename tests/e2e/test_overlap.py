@@ -1,7 +1,5 @@
 """File transfers overlap with running tasks: on a slow link, with a full store, and while daemons are killed."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

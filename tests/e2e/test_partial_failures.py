@@ -1,7 +1,5 @@
 """Tests hung child processes, removed sockets and partial link failures, with real daemons and real timers."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -4,8 +4,6 @@ After each fault, no acknowledged submission is lost and all stores agree on eve
 one cluster: each starts and ends with scheduler 1 as leader and the others in sync.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from collections.abc import Iterator

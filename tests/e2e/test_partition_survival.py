@@ -2,8 +2,6 @@
 standby's restart.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`taskd pause` and `taskd resume` on a worker machine."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

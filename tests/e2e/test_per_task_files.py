@@ -1,7 +1,5 @@
 """Tests, on real daemons, that each array task gets its own files and that a task gets its dependencies' files."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A broken worker, a large task behind small ones, and tasks that submit tasks, on real daemons."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

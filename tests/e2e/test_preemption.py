@@ -1,7 +1,5 @@
 """Tests that a sweep is preempted for a second user, whichever step the leader crashes at. Timers are shortened."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

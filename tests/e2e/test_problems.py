@@ -1,7 +1,5 @@
 """Provokes each kind of problem on real daemons: it is reported everywhere and clears once its cause is gone."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`python` tasks on real daemons: the module archive, and which process unpickles data."""
 
-from __future__ import annotations
-
 import io
 import sys
 import zipfile

@@ -1,7 +1,5 @@
 """Any text quoted as in docs/how-to/parameter-sweeps.md reaches the program unchanged, and --dry-run agrees."""
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

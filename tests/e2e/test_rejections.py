@@ -1,7 +1,5 @@
 """A task that one worker cannot start is requeued to another, by default and without using up a retry."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Remote access: the CLI and both Python clients over HTTPS, with an access file from `taskd token create`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Commands survive a killed or restarted worker, and are terminated gracefully when it stops."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Results on real daemons: after `finished_age_max`, after `taskd clean`, and while a scheduler is down."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

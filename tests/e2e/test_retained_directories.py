@@ -1,7 +1,5 @@
 """Tests `taskd fetch`, `show`, `exec` and `clean` on a finished command's retained directory, with real daemons."""
 
-from __future__ import annotations
-
 import getpass
 import hashlib
 import json

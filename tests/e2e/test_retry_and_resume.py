@@ -1,7 +1,5 @@
 """On real daemons, a retry runs the fixed code, and a task with --resume continues from its checkpoint."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Repeated retries complete random dependency graphs with random failures, and never rerun a successful task."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

@@ -1,7 +1,5 @@
 """A command survives the temporary loss of its worker, and the user notices only a delay."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Rolling upgrade of real daemons to a release with a different protocol version."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import signal

@@ -3,8 +3,6 @@
 The differences that these tests allow are listed in docs/how-to/send-and-fetch-files.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

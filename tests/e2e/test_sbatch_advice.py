@@ -1,7 +1,5 @@
 """Warnings about job scripts on a cluster whose workers do not run tasks as their submitter."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A schedule keeps running across failovers, and is paused when its owner loses access."""
 
-from __future__ import annotations
-
 import time
 from itertools import pairwise
 from pathlib import Path

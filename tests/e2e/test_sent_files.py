@@ -1,7 +1,5 @@
 """Sending files with tasks and fetching results, on real daemons."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """A daemon as its operator sees it: startup errors, signals, and unauthenticated connections to the peer port."""
 
-from __future__ import annotations
-
 import os
 import pty
 import signal
@@ -123,7 +121,7 @@ def test_connections_without_cluster_key_are_rejected_and_logged_once(fresh: Clu
                 with context.wrap_socket(raw) as wrapped:
                     wrapped.sendall(b"\xff\xff\xff\xff")
                     drain(wrapped)
-            except (ssl.SSLError, ConnectionError):
+            except ssl.SSLError, ConnectionError:
                 pass
     foreign_key = fresh.directory / "other" / "cluster.key"
     foreign_key.parent.mkdir()
@@ -187,7 +185,7 @@ def test_worker_reports_why_it_cannot_join(fresh: Cluster) -> None:
         try:
             return str(worker.ok("GET", "/v1/cluster")["reason"])
         # The socket file exists briefly before the daemon listens on it.
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return ""
 
     eventually(lambda: f"{closed} is not responding" in reason() and "cluster key" in reason())

@@ -1,7 +1,5 @@
 """Services that register with their worker: declarations, draining, persistence, capacity and discovery."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

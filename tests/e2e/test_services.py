@@ -1,7 +1,5 @@
 """Services in [worker.services]: how workers advertise them, and what happens when they are down."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Limits, queues and two users on one cluster."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

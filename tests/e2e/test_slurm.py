@@ -1,7 +1,5 @@
 """The Slurm commands on real daemons: behavior that job scripts and programs rely on."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

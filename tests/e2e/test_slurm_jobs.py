@@ -3,8 +3,6 @@
 Expected outputs are those of Slurm 22.05 unless a test says otherwise.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Snapshots compete for space in the file stores of a leader and its standby. The worker has only the worker key."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Tests that each attempt of a `resume` task gets the previous attempt's directory, or the user is told why not."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

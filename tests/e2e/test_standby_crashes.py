@@ -1,7 +1,5 @@
 """Tests standby crashes before and after a commit, and during handover. See tests/e2e/crashes.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.crashes import COMMITS, crash_at_failpoint

@@ -3,8 +3,6 @@
 Finished tasks expire after a few seconds here, so the purge runs constantly and must skip the sweep.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """How retrying some tasks affects the rest of their sweep and its dependents."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from taskd.client import Client

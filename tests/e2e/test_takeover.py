@@ -1,7 +1,5 @@
 """Leaders crash, stop and restart on one machine: clients of other nodes are unaffected, and no task is lost."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

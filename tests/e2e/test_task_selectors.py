@@ -1,7 +1,5 @@
 """All commands parse task selectors the same way and agree on the state of a sweep."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -3,8 +3,6 @@
 Handler calls may finish before a worker stops.
 """
 
-from __future__ import annotations
-
 import signal
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 To catch a transfer in flight, a test suspends the file server at the other end until the request arrives there.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Runs the commands in the README and the tutorials against real daemons, and checks their output against the pages."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """`taskd usage` on real daemons: its totals match what the tasks measured themselves."""
 
-from __future__ import annotations
-
 import asyncio
 import csv
 import json

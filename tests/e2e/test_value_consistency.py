@@ -1,7 +1,5 @@
 """A value means the same on the command line, in Python, in a TOML file and in the API, or is rejected."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess
@@ -87,7 +85,7 @@ def submit_via_python(daemon: Daemon, option: str, value: Any) -> str | None:
     with Client(str(daemon.socket)) as client:
         try:
             return client.submit_command(["true"], **{option: value}).id
-        except (ApiError, ValueError):
+        except ApiError, ValueError:
             return None
 
 
@@ -155,7 +153,7 @@ def test_recorded_tasks_test_helper_rejects_same_options_as_real_cluster(
     def is_rejected(submit: Any) -> bool:
         try:
             submit()
-        except (ApiError, ValueError):
+        except ApiError, ValueError:
             return True
         return False
 

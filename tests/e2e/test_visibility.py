@@ -1,7 +1,5 @@
 """`[api] read = "own"` on a real daemon: no command or route reveals the contents of Ana's tasks to Ben."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`taskd status -w` with real daemons."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests worker crashes before and after a journal write. See tests/e2e/crashes.py."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.e2e.crashes import crash_at_failpoint

@@ -1,7 +1,5 @@
 """Real daemons with a wrong clock, simulated with libfaketime."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

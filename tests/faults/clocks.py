@@ -1,7 +1,5 @@
 """Clock faults, injected with libfaketime."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

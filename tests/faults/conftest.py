@@ -1,7 +1,5 @@
 """Prints the fault matrix at the end of a run."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.faults.table import TABLE, faults

@@ -1,7 +1,5 @@
 """Disk and file faults. Paths are relative to a machine's state directory."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Base classes for faults, and wrappers that compose them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Faults while WORKER installs the packages of a project."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

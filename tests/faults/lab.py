@@ -1,7 +1,5 @@
 """The cluster for one cell: two schedulers and two workers, each on a separate host of a private LAN."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import shutil
@@ -14,7 +12,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -33,7 +31,6 @@ CONFIG_ERROR_EXIT_CODE = 2  # systemd does not restart a daemon that exits with 
 RESPONSE_TIMEOUT_S = 5.0
 
 Json = dict[str, Any]
-Value = TypeVar("Value")
 
 
 class Lab(Replicas):
@@ -101,7 +98,7 @@ class Lab(Replicas):
         """Run `ip` in the machine's network namespace."""
         run("ip", "-n", self.network.host(self.host(machine)), *arguments)
 
-    def call_on(self, machine: str, function: Callable[[], Value]) -> Value:
+    def call_on[Value](self, machine: str, function: Callable[[], Value]) -> Value:
         """Call `function` in the machine's network namespace, which the sockets and processes that it creates
         inherit.
         """

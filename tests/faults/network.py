@@ -1,7 +1,5 @@
 """Link, port and DNS faults."""
 
-from __future__ import annotations
-
 import re
 import socket
 import socketserver

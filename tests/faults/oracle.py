@@ -10,8 +10,6 @@
    unless the documented guarantees allow it to fail. The status must still be "healthy".
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack

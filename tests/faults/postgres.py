@@ -1,7 +1,5 @@
 """Faults in a PostgreSQL database shared by the schedulers."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Power cuts: all of a machine's processes die together, and its disk loses unsynced writes."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager

@@ -1,7 +1,5 @@
 """Faults in the prerequisites that tasks expect on a worker: a shared directory and a secret."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager

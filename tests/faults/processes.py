@@ -1,7 +1,5 @@
 """Machine and process faults."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import resource

@@ -1,7 +1,5 @@
 """Sweeps with files, submitted and fetched as a user would. Each task's result depends on every byte that was sent."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

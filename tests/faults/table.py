@@ -3,8 +3,6 @@
 A cell holds a fault, a list of faults, or the reason why it is omitted. oracle.py defines the expected behavior.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

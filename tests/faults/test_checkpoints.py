@@ -1,7 +1,5 @@
 """Programs write continuously without syncing while their machines lose power."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

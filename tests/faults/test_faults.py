@@ -1,7 +1,5 @@
 """Runs each fault in the matrix against the oracle. To run one: make test-faults ARGS="-k worker_link-flaps"."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

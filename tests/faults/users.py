@@ -1,7 +1,5 @@
 """Faults in the user directory (passwd and group lookups)."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

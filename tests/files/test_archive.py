@@ -1,7 +1,5 @@
 """Archive contents, and defenses against malicious archives."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

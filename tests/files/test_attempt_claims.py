@@ -1,7 +1,5 @@
 """Only an assigned attempt lets a machine with the worker key exceed its quota, a quarter of the store."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """What the archive store retains, rejects and deletes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

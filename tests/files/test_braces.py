@@ -1,7 +1,5 @@
 """Braces and character classes in `fetch` patterns select the same files as in bash."""
 
-from __future__ import annotations
-
 import random
 import string
 import subprocess

@@ -1,7 +1,5 @@
 """The order in which a worker evicts stored items."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Archive transfer between machines through the file server."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """How a task's files are split into archives."""
 
-from __future__ import annotations
-
 import random
 import stat
 from statistics import mean

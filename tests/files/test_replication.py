@@ -4,8 +4,6 @@
 2. Once all schedulers are reconnected, each gets every archive that is still on any disk, along with its sender.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A snapshot restores a directory exactly, uploads only what changed, and safely applies the user's edits."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Results extracted from a snapshot match those that the directory itself would have produced."""
 
-from __future__ import annotations
-
 import io
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """When, and in what order, a scheduler's store evicts old archives."""
 
-from __future__ import annotations
-
 from collections import Counter
 from pathlib import Path
 

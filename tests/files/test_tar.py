@@ -1,7 +1,5 @@
 """Our tar headers, cross-checked against Python's `tarfile` and GNU tar."""
 
-from __future__ import annotations
-
 import io
 import os
 import stat

@@ -1,7 +1,5 @@
 """Replacing existing files safely."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

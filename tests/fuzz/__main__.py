@@ -2,8 +2,6 @@
 is deterministic.
 """
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import multiprocessing

@@ -1,7 +1,5 @@
 """Generates malicious frames by structurally mutating real messages of every kind."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The fuzz targets: a protocol session, and a whole cluster of real cores."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from random import Random
 from typing import Any
@@ -63,7 +61,7 @@ def fuzz_session(mutator: Mutator, counters: FuzzCounters, frames: int) -> None:
                     assert isinstance(message, msg.Message)
                     counters.count_accepted(message)
             session.on_deadline(now)
-        except (ProtocolError, Refused):
+        except ProtocolError, Refused:
             counters.rejected += 1
             return
         for frame in session.pop_outgoing():

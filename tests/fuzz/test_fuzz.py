@@ -2,8 +2,6 @@
 `make fuzz N=1000000` runs more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

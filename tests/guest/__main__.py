@@ -8,8 +8,6 @@ A second guest boots Debian from a disk, installs the service and runs in_servic
 and takes 20 minutes. Any arguments are passed to its pytest, in which case only this guest runs.
 """
 
-from __future__ import annotations
-
 import compileall
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Builds the disk of a systemd guest that runs in_service.py on boot."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

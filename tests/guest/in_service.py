@@ -1,7 +1,5 @@
 """Memory exhaustion under the installed service. Runs as root in a guest with systemd, 1 GiB and four slots."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@ Covers memory, PID and CPU limits and killing whole process trees, for tasks of 
 that tasks yield the CPU to interactive users.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ All tests share one machine and run in the order of the package's lifecycle. The
 which .ci/run builds before the tests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import json

@@ -1,7 +1,5 @@
 """The guide's Apptainer recipe, tested with the real program under the system service."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Under the system service, debuggers, profilers and sanitizers work as in a shell, but only on the owner's tasks."""
 
-from __future__ import annotations
-
 import json
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The service in a root-owned virtual environment, under a real systemd, after a later `pip install -e`."""
 
-from __future__ import annotations
-
 import sysconfig
 from collections.abc import Iterator
 

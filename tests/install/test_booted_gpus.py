@@ -1,7 +1,5 @@
 """GPU machine states under the installed service. The driver is faked, and its device files alias /dev/null."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Detection of handler dependencies that would be missing from a copied taskd installation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

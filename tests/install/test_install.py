@@ -1,7 +1,5 @@
 """`taskd install` and `taskd uninstall` against a machine image: their output and the files they write and remove."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Root moves a worker's identity between the directories of two users, either of whom may be hostile."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from collections.abc import Iterator

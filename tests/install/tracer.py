@@ -2,8 +2,6 @@
 JSON.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import errno

@@ -3,8 +3,6 @@
 `python -m tests.interface.facts` adds new facts to the text files in this directory. It never removes any.
 """
 
-from __future__ import annotations
-
 import inspect
 import json
 import re

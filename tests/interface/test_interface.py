@@ -1,7 +1,5 @@
 """The interface that a release guarantees is never removed or changed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.interface.facts import FACTS, pinned

@@ -4,8 +4,6 @@ Every process of this virtual environment is recorded during the run, so do not 
 standalone executable, installations on booted machines, and interpreters started with -S, such as the Slurm commands.
 """
 
-from __future__ import annotations
-
 import marshal
 import shutil
 import subprocess

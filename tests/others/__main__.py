@@ -4,8 +4,6 @@ Each suite is copied into a separate project, in a mount namespace that the work
 them like user code. The copy is patched to use taskd's Executor and to skip the tests listed here.
 """
 
-from __future__ import annotations
-
 import importlib.util
 import os
 import re

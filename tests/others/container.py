@@ -4,8 +4,6 @@ No container engine is used: `unshare` and `chroot` run the image's command in n
 environment. Docker or Podman volumes, secrets and networks are therefore not tested.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -4,8 +4,6 @@ machine.
 Requires root. Run as a program, this module is taskd with the shortened timers of tests/support/forked.py.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

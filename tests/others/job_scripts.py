@@ -4,8 +4,6 @@ job_scripts.json holds the results from a real Slurm. To re-record it, run `pyth
 machine with Slurm and two free CPUs.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

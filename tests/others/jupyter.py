@@ -1,7 +1,5 @@
 """A real JupyterLab runs as a task, and a real browser runs a cell through the forwarded port."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """Command lines for the programs in trainings/."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -4,8 +4,6 @@ manually.
 `make test-trainings WEEKLY=1 ARGS="-k emcee"` runs one program.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Interrupts a long-running program, manually or as a task, and reads from its output which step it resumed at."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

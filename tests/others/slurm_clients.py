@@ -4,8 +4,6 @@ Each client keeps its defaults. The exceptions keep traffic on loopback and file
 comment.
 """
 
-from __future__ import annotations
-
 import getpass
 import json
 import os

@@ -1,7 +1,5 @@
 """submitit, Snakemake and a Nextflow imitation each run 200 jobs on two workers, one of which fails halfway."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A root filesystem with only libc and zlib, for testing programs that claim to need nothing else."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 Nothing here is ever skipped: a release that cannot be tested fails.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 The build takes almost a minute, so the tests use the output of `make binary`, which .ci/run runs first.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Selection of the Python interpreter that `make binary` bundles."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import sysconfig

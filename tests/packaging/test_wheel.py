@@ -1,7 +1,5 @@
 """The wheel and the sdist are complete, and the installed package runs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fixtures: one cluster per module, and separate PHP servers per test."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing

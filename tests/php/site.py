@@ -1,7 +1,5 @@
 """The nginx and php-fpm setup from docs/how-to/php.md, with different ports and paths and without systemd."""
 
-from __future__ import annotations
-
 import glob
 import os
 import re

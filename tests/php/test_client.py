@@ -1,7 +1,5 @@
 """The PHP client and the task context, against real daemons."""
 
-from __future__ import annotations
-
 import getpass
 import json
 from collections.abc import Callable

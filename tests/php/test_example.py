@@ -1,7 +1,5 @@
 """Runs examples/microservices through its `run` script."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

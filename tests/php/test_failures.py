@@ -1,7 +1,5 @@
 """A failing PHP task is reported as failed, however it misbehaves."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The parts of docs/how-to/php.md that do not need systemd. tests/install/deploy/test_php.py runs the rest."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """JSON values either round-trip from PHP through taskd to PHP or are rejected. Python's json module is the oracle."""
 
-from __future__ import annotations
-
 import json
 import random
 import struct

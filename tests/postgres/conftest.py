@@ -1,7 +1,5 @@
 """Fixtures: a PostgreSQL database, and a cluster that runs the tasks submitted through it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the example programs in docs/how-to/postgresql-transactions.md verbatim."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """`taskd forward` between a real database and a real cluster."""
 
-from __future__ import annotations
-
 import json
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`taskd store check`, `move` and `move --back`, run through the CLI."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The guarantees that the outbox schema gives an application, without a forwarder."""
 
-from __future__ import annotations
-
 import json
 import time
 

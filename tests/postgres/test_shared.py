@@ -1,7 +1,5 @@
 """Schedulers that share a PostgreSQL database, with real daemons and a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Runs the common store contract tests against PostgreSQL, plus PostgreSQL-specific tests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from itertools import count

@@ -1,7 +1,5 @@
 """A database created by an older taskd is migrated at startup."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 

@@ -1,7 +1,5 @@
 """Small sample projects for test_manual_parity.py. PRIVATE in a file is a placeholder for the URL of a second index."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from tests.support.package_index import pyproject, source_archive, source_files, wheel

@@ -1,7 +1,5 @@
 """Eviction and sharing of directories in the worker's cache."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

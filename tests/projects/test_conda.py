@@ -3,8 +3,6 @@
 Fake packages test the rules. Real conda-forge packages are used to compare a task with a manual run.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """How a worker builds, shares and repairs project environments."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import subprocess

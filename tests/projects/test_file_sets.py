@@ -1,7 +1,5 @@
 """Which files are sent with a task, and in which archives."""
 
-from __future__ import annotations
-
 import os
 import random
 import shutil

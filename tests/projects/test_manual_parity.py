@@ -1,7 +1,5 @@
 """Each sample project observes the same environment as a task as it does when run manually with `uv run` or pip."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How often project warnings are shown to the user."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Projects and data on real daemons whose workers have none of the packages installed."""
 
-from __future__ import annotations
-
 import csv
 import os
 import re

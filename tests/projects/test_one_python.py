@@ -1,7 +1,5 @@
 """With workers on three Python versions, every eligible worker reproduces the user's packages."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path

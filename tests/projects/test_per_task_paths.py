@@ -1,7 +1,5 @@
 """How the client finds and packs the per-task files of an array."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Runs the fixes suggested by project warnings and errors in a real shell, and checks that they work."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

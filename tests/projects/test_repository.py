@@ -1,7 +1,5 @@
 """Projects whose package list is in a subdirectory of their git repository."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """How the client resolves a project's packages, using the real uv and an index on loopback."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Builders for peer sessions before and after the Hello handshake."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Framing: messages survive arbitrary fragmentation, and bad input raises only ProtocolError."""
 
-from __future__ import annotations
-
 import contextlib
 import typing
 from itertools import pairwise

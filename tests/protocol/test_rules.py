@@ -1,7 +1,5 @@
 """Message permissions and rate limits, for every role and message kind."""
 
-from __future__ import annotations
-
 import itertools
 import typing
 from typing import Any

@@ -1,7 +1,5 @@
 """The lifecycle of a peer session: handshake, permitted messages, heartbeats, clock offset, timeout and goodbye."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

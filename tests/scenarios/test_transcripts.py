@@ -4,8 +4,6 @@ A protocol change shows up as a transcript diff, to be reviewed like code. Set T
 transcripts.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers that submit an array to a simulated cluster and read the states of its tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from taskd.core import events as ev

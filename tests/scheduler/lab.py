@@ -1,7 +1,5 @@
 """A simulated cluster in which the test controls when and how attempts finish."""
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import Outcome
 from taskd.scheduler.leader.explain import WaitReason, explain
 from taskd.scheduler.leader.leader import Leader

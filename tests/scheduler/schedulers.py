@@ -1,7 +1,5 @@
 """Helpers for simulated clusters with several schedulers."""
 
-from __future__ import annotations
-
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Outcome, TaskSpec, encode

@@ -1,7 +1,5 @@
 """Adoption: a worker reconnects while still running a command that the leader has declared lost."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

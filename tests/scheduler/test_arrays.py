@@ -1,7 +1,5 @@
 """Arrays and their tasks, in simulated clusters."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections import Counter

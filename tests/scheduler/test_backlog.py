@@ -1,7 +1,5 @@
 """The on-disk backlog: however small the in-memory window, no task is lost, reordered or unreachable."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 See test_broken_workers.py for workers that are broken from the start.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The leader's approximate call statistics, compared with exact values."""
 
-from __future__ import annotations
-
 from math import ceil
 
 import pytest

@@ -1,7 +1,5 @@
 """The leader's counters always match a recount of its tasks."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from taskd.core.tasks.scheduling_class import class_key

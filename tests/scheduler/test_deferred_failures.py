@@ -1,7 +1,5 @@
 """A task's failure is deferred while its command may still be running on the other side of a network partition."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

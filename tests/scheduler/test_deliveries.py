@@ -1,7 +1,5 @@
 """Result uploads, and input downloads for later array tasks, overlap with the next task's computation."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Task dependencies, in simulated clusters."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core.settings import SchedulerSettings

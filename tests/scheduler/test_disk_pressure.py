@@ -1,7 +1,5 @@
 """A worker under disk pressure accepts only exec tasks (`taskd exec`)."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Leader election from the perspective of one scheduler."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

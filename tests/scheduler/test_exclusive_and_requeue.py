@@ -1,7 +1,5 @@
 """Exclusive tasks, and attempts that a user requeues."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Explanations of why a task is waiting: the reason code, and what each worker is missing."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

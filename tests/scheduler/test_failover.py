@@ -1,7 +1,5 @@
 """Leader election, replication and failover with several schedulers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Flap damping: how long a reconnected scheduler remains a standby."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.scheduler.replication.flaps import HISTORY_S, STEADY_S, WAIT_MAX_S, FlapDetector

@@ -1,7 +1,5 @@
 """Fractional GPUs are placed per card: no card is overcommitted, and a task that fits on none waits at the leader."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 

@@ -1,7 +1,5 @@
 """Retained tasks are kept for a year, up to a per-owner row quota."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import effects as fx

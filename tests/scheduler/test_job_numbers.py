@@ -1,7 +1,5 @@
 """Slurm job numbers are unique, even across leader changes."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import events as ev

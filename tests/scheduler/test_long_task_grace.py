@@ -1,7 +1,5 @@
 """Grace periods for a lost worker, whose commands keep running without it."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import effects as fx

@@ -1,7 +1,5 @@
 """The limit on how often a task may lose its worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core.tasks.retry import LOSSES_MAX

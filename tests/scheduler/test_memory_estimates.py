@@ -1,7 +1,5 @@
 """The leader's memory estimates, and how it handles OOM-killed tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

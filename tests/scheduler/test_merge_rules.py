@@ -1,7 +1,5 @@
 """Merging a task's rows from independent leaders is commutative, associative and idempotent."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from random import Random
 from typing import Any

@@ -1,7 +1,5 @@
 """Group commit: an effect is released as soon as the rows it depends on are durable, and no earlier."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Pages for another scheduler: each is sent once, in order, after the previous one is acknowledged."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from taskd.core import effects as fx

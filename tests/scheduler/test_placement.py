@@ -1,7 +1,5 @@
 """Placement and the worker registry: nothing is overcommitted, and no task waits that would fit."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Scheduling policy: queues, limits and fair share between owners."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

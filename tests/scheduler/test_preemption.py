@@ -1,7 +1,5 @@
 """Preemption: which tasks are preempted and for whom, and what `user_max` limits."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

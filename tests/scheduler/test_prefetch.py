@@ -1,7 +1,5 @@
 """Prefetching saves messages, spreads bursts evenly, and does not delay more urgent tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

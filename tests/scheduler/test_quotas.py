@@ -1,7 +1,5 @@
 """Per-owner quotas: one owner exhausting a limited resource does not lock out other owners or administrators."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

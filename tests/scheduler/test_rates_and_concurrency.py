@@ -1,7 +1,5 @@
 """Queue rate limits, and concurrent calls that share a slot."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import pytest

@@ -1,7 +1,5 @@
 """Attempts that make no progress, and workers that reject a task or are missing one of its prerequisites."""
 
-from __future__ import annotations
-
 import zlib
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """Rare interleavings between two schedulers in which a bug would delete or skip a row."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import effects as fx

@@ -1,7 +1,5 @@
 """Worker reservations for large tasks, and detection of deadlocked and stalled tasks."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import events as ev

@@ -1,7 +1,5 @@
 """Finished tasks are deleted only once they are old by both the wall clock and accumulated leader uptime."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import events as ev

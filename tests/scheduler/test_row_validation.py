@@ -1,7 +1,5 @@
 """Invalid rows from another scheduler are rejected, and none of the batch is stored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Schedules create exactly one task per scheduled time, even across leader changes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 import msgspec

@@ -1,7 +1,5 @@
 """How snapshots get from the worker into their task's row, and which one a task resumes from."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

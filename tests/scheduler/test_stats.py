@@ -1,7 +1,5 @@
 """The leader's statistics stay bounded regardless of what is submitted."""
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import SUCCEEDED, Outcome
 from taskd.scheduler.stats import NAMES_MAX, OTHER, Stats
 

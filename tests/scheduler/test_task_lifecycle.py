@@ -1,7 +1,5 @@
 """Task lifecycle scenarios with one leader and its workers, with and without failures."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Version vectors (the last commit of each term), and the record of recently changed tasks."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """How long the cluster remembers absent workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.core import events as ev

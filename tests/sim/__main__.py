@@ -1,7 +1,5 @@
 """The simulator's command line: one seed, many seeds, a mutant, or the table of all mutants."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 import time

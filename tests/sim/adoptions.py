@@ -5,8 +5,6 @@ not
     treat that as a failure (a scripted case).
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from taskd.core.tasks.spec import Attempt, Outcome

@@ -4,8 +4,6 @@ As in taskd.daemon, the receiving node relays a request to its leader, and resen
 change.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Literal, get_args
 
 from msgspec import Struct

@@ -3,8 +3,6 @@
 Uses a separate random generator, so that other simulations are unaffected.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from random import Random
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ These tasks run alongside other faults. Invariant 18 counts only processes, so i
 slots. 43. While one user's results wait for free space in the store, another user's task starts within five seconds.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING
 

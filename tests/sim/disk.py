@@ -1,10 +1,7 @@
 """Simulated durable state: a scheduler's database, following the store.base contract, and a worker's journal."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -25,8 +22,6 @@ from taskd.protocol.messages import (
     Term,
     decode_node,
 )
-
-T = TypeVar("T")
 
 
 class Database:
@@ -144,7 +139,7 @@ class Database:
         return ev.RowsRead(call, missing, part[-1].id if rest else None)
 
 
-def _paged(items: Iterable[T], size: int, id_of: Callable[[T], bytes]) -> tuple[list[T], bytes | None]:
+def _paged[T](items: Iterable[T], size: int, id_of: Callable[[T], bytes]) -> tuple[list[T], bytes | None]:
     """Return the first `size` items and the cursor for the next page."""
     page: list[T] = []
     for item in items:

@@ -1,7 +1,5 @@
 """The simulator's event queue, clock and main source of randomness."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from random import Random

@@ -3,8 +3,6 @@
 Each run chooses how often each kind occurs. The target and duration are chosen at injection time, all from one seed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 

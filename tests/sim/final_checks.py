@@ -1,7 +1,5 @@
 """Checks after healing: one leader, all tasks finished, identical stores and no leaked state."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

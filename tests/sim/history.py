@@ -1,7 +1,5 @@
 """Checks that tasks with files are retained for a year, and that no task fails over inputs that may still arrive."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A simulated machine: its disk, its clock, and a daemon that wraps a real Node."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from random import Random

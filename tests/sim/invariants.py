@@ -4,8 +4,6 @@ It observes disk writes, messages to nodes and clients, and process starts and e
 refer to the list of invariants in docs/protocol.md. The checks on the final state are in final_checks.py.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A mutant is a function that patches the core. Its docstring says which rule it b
 docs/protocol.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

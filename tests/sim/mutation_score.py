@@ -4,8 +4,6 @@ Common mutants are detected by at least one in fifty random simulations. Rare on
 scripted_cases.py.
 """
 
-from __future__ import annotations
-
 import multiprocessing
 import re
 import time

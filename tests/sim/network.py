@@ -4,8 +4,6 @@ A plain ConnectionEnd passes message objects and does not simulate heartbeats. A
 session timeout would expire, so idle hours cost nothing. wires.py has the byte-level variant.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, Any
 

@@ -8,8 +8,6 @@ The checker measures work on the simulated processes, independently of the leade
 all running commands, including duplicates that only one side knew.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from taskd.core import events as ev

@@ -3,8 +3,6 @@
 Uses a separate random generator, so that other random choices are unaffected.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -162,7 +160,7 @@ class Payloads:
         """Check that a report written to a journal or a row is valid and within the limits."""
         try:
             result = _decode_report(data).result if data else b""
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             raise Violation("32", f"{host.name} stores a report that cannot be read") from None
         if len(data) > REPORT_BYTES_MAX or result.startswith(b"[" * (RESULT_DEPTH_MAX + 1)):
             raise Violation("32", f"{host.name} stores a report that is too large or too deep")

@@ -1,7 +1,5 @@
 """The connections of one running daemon, modeled on taskd.transport.mesh: dialing, admission and deduplication."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from taskd.core import events as ev

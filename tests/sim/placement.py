@@ -5,8 +5,6 @@ behind an endless stream of small ones, and how many array tasks a broken worker
 generators, so that other simulations are unaffected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from random import Random
 from typing import TYPE_CHECKING

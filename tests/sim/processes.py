@@ -3,8 +3,6 @@
 They belong to the machine's supervisor, which outlives the worker and keeps commands and outcomes for the next one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal

@@ -1,7 +1,5 @@
 """Checks that a result never changes once it has been reported as non-provisional."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from taskd.protocol.messages import CommitId, TaskRow

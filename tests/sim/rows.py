@@ -1,7 +1,5 @@
 """Helpers to decode task rows and check that one version of a row subsumes another."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from taskd.core.tasks.arrays import is_array

@@ -1,7 +1,5 @@
 """One simulator run: generate a cluster from a seed, inject faults, heal, and run the final checks."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 import traceback

@@ -3,8 +3,6 @@
 Uses a separate random generator, so that other simulations are unaffected.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from random import Random
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ A script waits for conditions instead of relying on a seed, so changes to the co
 condition becomes unreachable, the script reports what it was waiting for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any, Literal
 

@@ -3,8 +3,6 @@
 Random simulations hit these only once in hundreds or thousands of seeds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

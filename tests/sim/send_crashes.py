@@ -4,8 +4,6 @@ One scenario covers all cases, because it makes the nodes send every message typ
 worker is drained and another stopped, the leader crashes and leads again, and a partition produces two leaders.
 """
 
-from __future__ import annotations
-
 from functools import partial
 
 from taskd.core.settings import SchedulerSettings

@@ -7,8 +7,6 @@ limits. Uses a separate random generator.
 56. While calls wait, every instance with free slots reaches its `max_concurrent`, also after a failover.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """A simulated database shared by all schedulers, with fencing and leader heartbeats."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from taskd.core import effects as fx

@@ -7,8 +7,6 @@ These tasks run alongside other faults, and again after healing, when the follow
 41. Each task finishes. One that fits into the memory of a worker succeeds without a retry.
 """
 
-from __future__ import annotations
-
 from random import Random
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """One simulation: machines, network and clients, all derived from one seed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any

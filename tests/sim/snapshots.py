@@ -7,8 +7,6 @@
 54. A task does not start elsewhere while the worker with its only state may be rebooting.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, NamedTuple
 

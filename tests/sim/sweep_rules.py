@@ -3,8 +3,6 @@
 Each commit is checked when it is requested, against what its leader knows: its disk plus the commit itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Generates submissions with arrays and with dependencies on each other or on older tasks."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from hashlib import blake2b

@@ -3,8 +3,6 @@
 Uses a separate random generator, so that other simulations are unaffected.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 from random import Random

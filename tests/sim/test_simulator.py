@@ -1,7 +1,5 @@
 """The simulator passes on correct code, detects every mutant, and is deterministic."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compact, human-readable formatting of events, effects and messages for traces."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Byte-level connections with real sessions, frames and heartbeats, which can break in the middle of a frame."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from taskd.errors import ProtocolError, Refused

@@ -1,7 +1,5 @@
 """Fixtures that open each kind of store and close it after the test."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

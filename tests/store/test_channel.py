@@ -1,7 +1,5 @@
 """The daemon's end of the socket to the store process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

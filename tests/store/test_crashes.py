@@ -1,7 +1,5 @@
 """After a crash at any point, every acknowledged commit is present, and no commit is partial."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

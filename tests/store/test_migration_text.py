@@ -1,7 +1,5 @@
 """Migrations interpolate constants from the code, but existing databases have already run them."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

@@ -1,7 +1,5 @@
 """Which commits a leader rewrites after a shared database has lost some."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.protocol.messages import CommitId, Term

@@ -1,7 +1,5 @@
 """Store conformance tests for replication."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Awaitable, Callable, Iterable

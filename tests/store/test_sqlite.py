@@ -1,7 +1,5 @@
 """SQLite-specific store tests: file ownership, versions, corruption, disk failures and process crashes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Upgrading a database from an older taskd without losing data."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Helpers that trigger an error message, extract its suggested fix, and check that following it works."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

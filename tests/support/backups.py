@@ -1,7 +1,5 @@
 """Helpers that run the backup and restore commands."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The cache of root file systems and Python installations that test runs share."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Runs a taskd command line in a subprocess."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 import sys

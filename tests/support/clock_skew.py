@@ -1,7 +1,5 @@
 """Skews a daemon's clock with libfaketime."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

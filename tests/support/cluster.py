@@ -1,7 +1,5 @@
 """Runs real daemon processes on loopback, for tests and benchmarks."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import functools
@@ -19,12 +17,11 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any
 
 from taskd.worker.runner.supervisor_client import SOCKET_NAME
 from tests.support.forked import ForkedProcess
 
-Value = TypeVar("Value")
 START_TIMEOUT_S = 60.0  # Guards against hangs. Tests of timing guarantees pass their own timeout.
 POLL_S_MIN = 0.02
 POLL_S_MAX = 0.25
@@ -72,7 +69,7 @@ class Events:
         raise AssertionError(f"the stream ended before {kind}")
 
 
-def eventually(check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -> Value:
+def eventually[Value](check: Callable[[], Value], timeout_s: float = START_TIMEOUT_S) -> Value:
     """Poll `check` and return its first truthy value. Fail on timeout."""
     started_at = time.monotonic()
     while True:
@@ -183,7 +180,7 @@ class Daemon:
             assert remaining_s > 0, f"{len(pending)} tasks have not finished: {pending[:5]}"
             try:
                 response = self.ok("POST", "/v1/tasks/wait", {"ids": pending, "timeout": min(remaining_s, 10)})
-            except (OSError, AssertionError, http.client.HTTPException):
+            except OSError, AssertionError, http.client.HTTPException:
                 time.sleep(0.1)  # The leader may be temporarily down.
                 continue
             results.update((result["id"], result) for result in response["results"])

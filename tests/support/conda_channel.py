@@ -1,7 +1,5 @@
 """A conda channel on loopback with small fake packages."""
 
-from __future__ import annotations
-
 import io
 import json
 import tarfile

@@ -3,8 +3,6 @@
 Everything is delivered immediately and in order, unless a test holds it back.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Runs `python -m taskd` and counts its function calls in the file at $CALL_COUNT."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

@@ -4,8 +4,6 @@ It counts the test process, its children, and the descendants that they have wai
 the same on an idle and a busy machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

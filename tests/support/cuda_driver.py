@@ -1,7 +1,5 @@
 """A fake libcuda.so.1 with the functions that `taskd doctor` calls."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An HTTP echo service that runs in threads of the test process."""
 
-from __future__ import annotations
-
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 

@@ -4,8 +4,6 @@ It records requests and can inject faults: `stub_error` rejects requests, `break
 and the server can be stopped and restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """An in-memory cluster behind the API, whose tasks change state only when a test says so."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext

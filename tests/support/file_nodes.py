@@ -1,7 +1,5 @@
 """Runs the file servers of several nodes on loopback."""
 
-from __future__ import annotations
-
 import hashlib
 import http.client
 import os

@@ -1,7 +1,5 @@
 """The system under test for tests/e2e/test_file_safety.py: rebootable machines and remote-controlled programs."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

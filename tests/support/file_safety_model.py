@@ -4,8 +4,6 @@ Every version has unique content, so the content identifies it wherever it is. T
 does with a file. It compares the files before and after each operation, and reads taskd's messages as a user would.
 """
 
-from __future__ import annotations
-
 import itertools
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Finds the PID of a daemon's file server."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from tests.support.cluster import Daemon

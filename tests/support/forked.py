@@ -8,8 +8,6 @@ With ALTERED_LAZY_FILE_SERVER, a worker starts its file server only on demand. A
 the kernel's boot ID.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import importlib

@@ -1,7 +1,5 @@
 """Waits for a port that `taskd run --port` forwards."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

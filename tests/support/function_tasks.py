@@ -1,7 +1,5 @@
 """Builds `python` tasks without an Executor."""
 
-from __future__ import annotations
-
 import pickle
 from base64 import b64encode
 

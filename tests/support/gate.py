@@ -4,8 +4,6 @@ With STRICT=1, a skipped test fails unless its reason starts with NOT_APPLICABLE
 Tests marked `weekly` run only with WEEKLY=1.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Generator
 

@@ -1,7 +1,5 @@
 """An in-process gateway and browser, plus a fake daemon that records requests on a real socket."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

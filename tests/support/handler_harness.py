@@ -1,7 +1,5 @@
 """Test harness for a handler pool: starts calls, records their events and waits for them."""
 
-from __future__ import annotations
-
 import pwd
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A leader and a worker that both serve HTTPS, for tests and benchmarks of large files."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real HTTP and SMTP servers on loopback, which receive notifications."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A systemd container in which the system service runs from this checkout. It needs no built executable."""
 
-from __future__ import annotations
-
 import contextlib
 import shlex
 from collections.abc import Iterator

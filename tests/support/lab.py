@@ -4,8 +4,6 @@ The nodes come from core_simulation.py. Each runs the real archive retention and
 TLS to each other on loopback.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

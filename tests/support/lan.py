@@ -7,8 +7,6 @@ at its switch port. A partition moves ports to another bridge, which the hosts' 
 gives the sender a wrong MAC address for the receiver.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

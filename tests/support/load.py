@@ -1,7 +1,5 @@
 """Clients that submit tasks continuously while faults are injected into a cluster."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import closing

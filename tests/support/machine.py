@@ -3,8 +3,6 @@
 Machines share the root through in-memory overlays. By default their only network interface is `lo`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Parses the fenced code blocks of a manual page."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from typing import NamedTuple

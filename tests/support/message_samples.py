@@ -1,7 +1,5 @@
 """Hypothesis strategies and samples for every message type."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from taskd.protocol import messages as msg

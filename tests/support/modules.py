@@ -1,7 +1,5 @@
 """Lists the package's modules, for tests that inspect the source code."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]

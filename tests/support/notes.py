@@ -1,7 +1,5 @@
 """Removes what taskd prints only on a slow machine, so that a test can compare all the rest of stderr."""
 
-from __future__ import annotations
-
 import re
 
 # Why the task is waiting, or which startup step the worker has reached.

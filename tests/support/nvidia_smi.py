@@ -1,7 +1,5 @@
 """A scripted nvidia-smi. Its lines follow NVIDIA's manual and public bug reports; they were not recorded from a GPU."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

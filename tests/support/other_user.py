@@ -1,7 +1,5 @@
 """Impersonates another local user when talking to a daemon."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The executable built by `make binary`, for tests in systemd containers."""
 
-from __future__ import annotations
-
 import subprocess
 import zlib
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A loopback package index with small fake packages, and helpers for projects that use it."""
 
-from __future__ import annotations
-
 import functools
 import importlib.metadata
 import io

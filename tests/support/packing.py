@@ -1,7 +1,5 @@
 """Packs paths as `--send` does."""
 
-from __future__ import annotations
-
 from taskd.client.draft import TaskDraft
 from taskd.client.files.archives import Archives
 from taskd.client.files.task_inputs import collect_inputs

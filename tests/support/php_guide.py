@@ -1,7 +1,5 @@
 """Extracts the code listings of docs/how-to/php.md."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """pip and uv options that install the pinned package versions."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 PINS = Path(__file__).parents[2] / "constraints.txt"

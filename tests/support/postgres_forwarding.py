@@ -1,7 +1,5 @@
 """Runs `taskd forward` as a subprocess."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

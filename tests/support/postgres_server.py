@@ -1,7 +1,5 @@
 """A temporary PostgreSQL server on a Unix socket, which tests can crash and restart."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Simulates power loss, which discards the page cache, on a loop-mounted ext4. Needs root."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import struct

@@ -1,7 +1,5 @@
 """Asserts that a problem appears everywhere that problems are shown, and that it clears again."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -3,8 +3,6 @@
 It is served by a thread. Nothing is cached, so the kernel looks up every path component and reports the caller's UID.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -1,7 +1,5 @@
 """Clusters with several schedulers, on loopback or with each daemon on a separate host of a test LAN."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager

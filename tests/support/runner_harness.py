@@ -1,7 +1,5 @@
 """Test harness for a worker's runners: starts attempts, records their events and waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

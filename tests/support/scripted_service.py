@@ -15,8 +15,6 @@ A task's type, or the first word of its command, selects its behavior. Start tim
 Any other task stays queued.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

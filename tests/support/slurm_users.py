@@ -1,7 +1,5 @@
 """The environment of a user of taskd's Slurm commands."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

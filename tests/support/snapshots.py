@@ -1,7 +1,5 @@
 """Takes and restores directory snapshots with the shim's code, using a local directory as the file store."""
 
-from __future__ import annotations
-
 import os
 import stat
 import tempfile

@@ -1,7 +1,5 @@
 """Sample rows and commits for store tests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

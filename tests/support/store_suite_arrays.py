@@ -1,7 +1,5 @@
 """Store contract tests for arrays, whose tasks are counted, listed and purged separately from other tasks."""
 
-from __future__ import annotations
-
 import msgspec
 
 from taskd.core.tasks.arrays import array_id, array_task_id, array_task_id_prefix, array_task_index

@@ -1,7 +1,5 @@
 """Store contract tests for usage accounting: reserved and used resources, summed page by page."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

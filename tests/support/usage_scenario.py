@@ -1,7 +1,5 @@
 """A `taskd usage` scenario shared by both store backends."""
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ Linux's autogroup scheduling shares the CPU equally between sessions, and every 
 their daemons shared one session, the tasks of one test would starve all other tests.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -4,8 +4,6 @@ The processes take turns, and each writes every number to all of its files in or
 drop by at most one from the first file to the last. A snapshot that mixes two points in time violates this invariant.
 """
 
-from __future__ import annotations
-
 import itertools
 import mmap
 import os

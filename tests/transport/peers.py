@@ -1,7 +1,5 @@
 """Loopback nodes for mesh tests, with real sockets, real TLS and recorded events."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Iterable

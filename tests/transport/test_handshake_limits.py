@@ -1,7 +1,5 @@
 """The handshake limiter, address book and rejection log bound the resources that unknown peers can consume."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Replacing the cluster key: which nodes can connect during the grace period and after it."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The mesh on loopback with real TLS: peer authentication and the connection lifecycle."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Joining by hostname when DNS is slow, unresponsive or cannot resolve the name."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

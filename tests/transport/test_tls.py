@@ -1,7 +1,5 @@
 """Keys, key files, and the identities that certificates prove."""
 
-from __future__ import annotations
-
 import os
 import stat
 import threading

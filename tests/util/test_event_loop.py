@@ -1,7 +1,5 @@
 """The daemon's event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import threading

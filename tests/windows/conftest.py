@@ -3,8 +3,6 @@
 The Python and the Wine prefix are cached in the virtual environment, so only the first run installs them.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import shutil

@@ -1,7 +1,5 @@
 """The command line and the Python clients on Windows, with a daemon on Linux."""
 
-from __future__ import annotations
-
 import json
 import os
 import pty

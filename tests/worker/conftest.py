@@ -1,7 +1,5 @@
 """Fixtures for the runner tests."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 

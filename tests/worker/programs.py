@@ -1,7 +1,5 @@
 """Programs that tasks run in tests."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """A complete taskd service over plain HTTP, with the standard library alone."""
 
-from __future__ import annotations
-
 import base64
 import hmac
 import http.client

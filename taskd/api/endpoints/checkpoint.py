@@ -1,7 +1,5 @@
 """The state that a `resume` task continues from, in its next attempt or in a retry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace

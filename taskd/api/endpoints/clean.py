@@ -1,7 +1,5 @@
 """Deletes the kept directories and stored files of finished tasks. The tasks themselves remain."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import aclosing

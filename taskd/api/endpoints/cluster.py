@@ -1,7 +1,5 @@
 """Cluster and node endpoints: listings, health, events, and administrative changes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable
@@ -163,7 +161,7 @@ async def _cluster_view(request: ApiRequest, service: Service) -> ClusterView:
                 read=tuple(dict.fromkeys(leader_view.read + local_view.read)),
                 moved_ports=leader_view.moved_ports + local_view.moved_ports,
             )
-    except (TaskdError, TimeoutError, msgspec.DecodeError):
+    except TaskdError, TimeoutError, msgspec.DecodeError:
         pass  # Fall back to the local view: the status matters most when something is broken.
     local_view = service.node.status()
     if local_view.leader is None or local_view.by_leader:

@@ -1,7 +1,5 @@
 """Curves of a task or of a sweep's tasks, parsed from stored output on each request."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, suppress
@@ -184,7 +182,7 @@ def _gap_reason(attempt: Attempt, stdout: _StreamReadResult, stderr: _StreamRead
     return "deleted"
 
 
-async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow, None]:
+async def _retry_chain(row: TaskRow, service: Service) -> AsyncGenerator[TaskRow]:
     """Yield a task, then the same owner's earlier tasks whose state it inherited, latest first."""
     chain_ids = [row.id]
     if is_array_task(row.id):

@@ -1,7 +1,5 @@
 """Lists and packs the files in a command's scratch directory, while it runs and after it finishes."""
 
-from __future__ import annotations
-
 import secrets
 
 import msgspec

@@ -1,7 +1,5 @@
 """`taskd exec` for a finished command: runs a new task on the same worker, in the directory that it left."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import asdict, replace
 

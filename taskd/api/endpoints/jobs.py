@@ -1,7 +1,5 @@
 """Slurm job endpoints: listings for `squeue` and `sacct`, signals, and requeueing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import msgspec

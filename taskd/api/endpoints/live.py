@@ -1,7 +1,5 @@
 """Endpoints for live views: the cluster summary, and failures grouped by cause."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import NamedTuple

@@ -7,8 +7,6 @@ The response for one stream is raw bytes, with a notice line in place of any mis
 it is JSON lines whose data is only what the task wrote.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Container
 from contextlib import aclosing, closing, suppress
@@ -107,7 +105,7 @@ async def output(request: ApiRequest, service: Service) -> ApiResponse:
 
 
 _STREAMS: tuple[StreamName, StreamName] = ("stdout", "stderr")
-_Parts = AsyncGenerator[OutputPart, None]
+_Parts = AsyncGenerator[OutputPart]
 
 
 async def _as_raw_bytes(parts: _Parts) -> AsyncIterator[bytes]:
@@ -164,7 +162,7 @@ async def _output_so_far(
         async with aclosing(reader.parts(follow=False)) as parts:
             async for part in parts:
                 yield part
-    except (Unavailable, NotFound):
+    except Unavailable, NotFound:
         if tail is None:
             tail, tail_offset = await _snapshot_tail(selection, attempt, service)
         was_interrupted = reader.offset != offset

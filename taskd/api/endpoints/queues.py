@@ -1,7 +1,5 @@
 """Endpoints for queues and limits, which determine which task runs next."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

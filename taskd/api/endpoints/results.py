@@ -1,7 +1,5 @@
 """Results of a sweep's tasks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Endpoints that retry finished tasks as new tasks. The originals do not change."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AbstractAsyncContextManager, aclosing
 

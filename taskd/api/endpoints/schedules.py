@@ -4,8 +4,6 @@ A schedule's `access` is the user, token or key that authorized it; the schedule
 `origin` becomes the less trusted "worker" once a machine with only the worker key changes it.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re
@@ -276,7 +274,7 @@ def _are_same_tasks(one: msgspec.Raw, other: msgspec.Raw) -> bool:
     """
     try:
         return bool(json.loads(bytes(one)) == json.loads(bytes(other)))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return True  # The safe result: it renews no access, and an administrator's tasks are not stored.
 
 

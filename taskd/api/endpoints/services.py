@@ -1,7 +1,5 @@
 """Registers services with the local worker, and lists all services."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

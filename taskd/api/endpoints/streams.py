@@ -1,7 +1,5 @@
 """Opens a stream into a running command, for `taskd exec`, `taskd run -t` and `--port`."""
 
-from __future__ import annotations
-
 import secrets
 
 from taskd.api.bodies import json_response

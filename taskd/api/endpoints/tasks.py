@@ -1,7 +1,5 @@
 """Task endpoints: submit, list, show, cancel and explain. See also wait.py and output.py."""
 
-from __future__ import annotations
-
 import shlex
 from contextlib import aclosing, nullcontext, suppress
 from itertools import islice

@@ -1,7 +1,5 @@
 """The resource usage report endpoint. See docs/decisions/0081-task-history-and-usage.md."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import cast, get_args

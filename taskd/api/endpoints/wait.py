@@ -3,8 +3,6 @@
 Returns either one response when all have finished or the timeout expires, or one JSON line per task as it finishes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing

@@ -5,8 +5,6 @@ retry. A "repair" is a change that a user made to that state with `taskd exec`; 
 worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Iterable, Mapping

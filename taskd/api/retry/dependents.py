@@ -4,8 +4,6 @@ A dependent references one particular run of its prerequisite, which may have be
 therefore a task with all its earlier runs, or a sweep with all its arrays.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterable

@@ -3,8 +3,6 @@
 See docs/decisions/0009-manual-retry-creates-a-task.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing
 from itertools import chain

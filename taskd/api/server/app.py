@@ -3,8 +3,6 @@
 It authenticates callers, enforces limits, streams with backpressure, and shuts down gracefully.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

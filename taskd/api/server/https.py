@@ -1,7 +1,5 @@
 """The HTTPS listener: TLS 1.3 only, limited concurrent handshakes, and a self-signed certificate by default."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket
@@ -88,7 +86,7 @@ class TlsListener:
                 ssl_handshake_timeout=HANDSHAKE_TIMEOUT_S,
                 ssl_shutdown_timeout=SHUTDOWN_TIMEOUT_S,
             )
-        except (OSError, TimeoutError):  # ssl.SSLError is an OSError.
+        except OSError, TimeoutError:  # ssl.SSLError is an OSError.
             connection.close()
         except asyncio.CancelledError:
             connection.close()

@@ -3,10 +3,7 @@
 With these limits, a runaway client slows down only its own user.
 """
 
-from __future__ import annotations
-
 from collections import Counter
-from typing import Generic, TypeVar
 
 from taskd.api.time_slicing import FairShare
 from taskd.transport.token_bucket import TokenBucket
@@ -17,8 +14,6 @@ BUCKETS_MAX = 1024
 # free.
 BODIES_BYTES_MAX = 256 << 20
 USER_BODIES_BYTES_MAX = 64 << 20
-
-Connection = TypeVar("Connection")
 
 
 class RateLimit:
@@ -52,7 +47,7 @@ class UserLimits(RateLimit):
         self.bodies = FairShare(BODIES_BYTES_MAX, USER_BODIES_BYTES_MAX)
 
 
-class AnonymousConnections(Generic[Connection]):
+class AnonymousConnections[Connection]:
     """Tracks up to `limit` (at least 1) unauthenticated connections.
 
     At the limit, the address with the most connections loses its oldest, so idle connections from one address cannot

@@ -1,7 +1,5 @@
 """Reads an HTTP request's path, query and body, enforcing limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

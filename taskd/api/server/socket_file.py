@@ -1,7 +1,5 @@
 """Recreates a listening Unix socket's file if something, such as a /tmp cleaner, removes it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Authenticates HTTPS callers by token. Without a valid token, the only response is that one is required."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The daemon stores only each token's SHA-256. Tokens have 256 random bits, so the
 digests.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from pathlib import Path

@@ -10,8 +10,6 @@
 Groups are taken from the connecting process, or from its user if the kernel does not report them.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import socket
@@ -73,7 +71,7 @@ class UnixAuthenticator:
         """
         try:
             account = pwd.getpwnam(user)
-        except (KeyError, ValueError):  # ValueError: the name has a NUL.
+        except KeyError, ValueError:  # ValueError: the name has a NUL.
             return user == "root" or user.isdecimal()  # UserDirectory returns these names without a passwd record.
         if account.pw_uid in (0, self._daemon_uid) or self._is_open_to_others:
             return True

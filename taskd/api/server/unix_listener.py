@@ -10,8 +10,6 @@ This transport therefore peeks before it reads. If descriptors are attached, it 
 child process close it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Opens the daemon's Unix sockets without ever exposing them with the wrong owner or mode."""
 
-from __future__ import annotations
-
 import os
 import socket
 from pathlib import Path

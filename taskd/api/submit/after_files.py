@@ -1,7 +1,5 @@
 """Validates that a task with `after_files` can receive the files of its upstream tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from taskd.core.tasks.arrays import has_index

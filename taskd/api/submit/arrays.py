@@ -1,7 +1,5 @@
 """Validates submitted arrays (their indexes, and their items, stored in packed blocks) and `many` params."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import zlib
@@ -300,7 +298,7 @@ def _item_validator(requested: ArrayRequest, spec: TaskSpec) -> tuple[Callable[[
     def has_all_values(item: bytes) -> bool:
         try:
             return len(_strings_decoder.decode(item)) == len(requested.names)
-        except (msgspec.DecodeError, UnicodeDecodeError):
+        except msgspec.DecodeError, UnicodeDecodeError:
             return False
 
     return has_all_values, "a list with one string for each name,"

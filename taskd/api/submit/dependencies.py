@@ -1,7 +1,5 @@
 """Builds the arrays in a submission and resolves its dependencies."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 Also serves archives to clients that cannot use the file socket, and file store usage to administrators.
 """
 
-from __future__ import annotations
-
 from http import HTTPStatus
 
 import msgspec

@@ -1,7 +1,5 @@
 """Detects duplicate submissions by their Idempotency-Key or client-supplied IDs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Validates user-supplied names of task types, queues and limits."""
 
-from __future__ import annotations
-
 import re
 
 from taskd.errors import InvalidRequest

@@ -3,8 +3,6 @@
 See docs/decisions/0075-notifications-are-tasks.md.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container
 from hashlib import blake2s

@@ -1,7 +1,5 @@
 """Validates an array's per-task files: the `send_each` and `per_task_archives` fields."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 from msgspec.structs import replace

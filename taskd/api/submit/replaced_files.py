@@ -1,7 +1,5 @@
 """Replaces a task's input archives when it is retried."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ One request can contain thousands of tasks, so unset fields must cost almost not
 five microseconds here, and its params are never decoded.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """taskd backup, taskd restore: save a scheduler's state to a file, and restore it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """taskd cancel: cancel waiting or running tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """taskd clean: delete the kept directories and the stored files of finished tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """taskd cluster: cluster-wide status."""
 
-from __future__ import annotations
-
 import time
 
 import click

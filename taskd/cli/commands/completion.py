@@ -1,7 +1,5 @@
 """taskd completion: shell completion for commands, options, tasks and nodes."""
 
-from __future__ import annotations
-
 import click
 
 _SETUP_COMMANDS = {

@@ -1,7 +1,5 @@
 """taskd config: check and show the configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """taskd dashboard: view the cluster in a browser."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

@@ -1,7 +1,5 @@
 """taskd doctor: diagnose problems with this machine, its daemon and the cluster, and suggest fixes."""
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

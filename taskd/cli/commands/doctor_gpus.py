@@ -1,7 +1,5 @@
 """The `taskd doctor` check that initializes the CUDA driver in a real task on each worker with GPUs."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

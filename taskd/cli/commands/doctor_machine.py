@@ -1,7 +1,5 @@
 """The `taskd doctor` checks for this machine: settings, key, disk, permissions, network."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -185,7 +183,7 @@ def _check_state_dir(settings: Config) -> Finding:
         try:
             mode = path.stat().st_mode
         # The service's directory is inaccessible to users, as it should be.
-        except (FileNotFoundError, PermissionError):
+        except FileNotFoundError, PermissionError:
             continue
         if mode & (stat.S_IWGRP | stat.S_IWOTH):
             return Finding(FAIL, "state", f"{path} is writable by other users", f"chmod 700 {path}")
@@ -328,7 +326,7 @@ def _check_port(settings: Config) -> Finding:
     try:
         with socket.create_connection((probe_host, port), timeout=PORT_TIMEOUT_S) as connection, suppress(TimeoutError):
             greeting = connection.recv(64)  # Many programs wait for the client to send first.
-    except (ConnectionRefusedError, TimeoutError):
+    except ConnectionRefusedError, TimeoutError:
         return Finding(OK, "port", f"TCP {port} is free for a scheduler")
     except OSError as error:
         return Finding(

@@ -1,7 +1,5 @@
 """Selects the installation that `taskd doctor` checks: a service or a manually started daemon."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Runs one `taskd doctor` test task on each of several workers, and summarizes the outcomes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import threading

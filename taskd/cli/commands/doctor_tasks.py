@@ -1,7 +1,5 @@
 """The `taskd doctor` check that round-trips a file through a real task on each available worker."""
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

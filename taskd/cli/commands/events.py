@@ -1,7 +1,5 @@
 """taskd events: print one line per cluster event."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Generator

@@ -1,7 +1,5 @@
 """taskd exec: start a shell or command inside a running task, or in the directory of a finished one."""
 
-from __future__ import annotations
-
 import os
 import secrets
 import shlex

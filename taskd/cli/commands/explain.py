@@ -1,7 +1,5 @@
 """taskd explain: why a task is waiting, or how it finished."""
 
-from __future__ import annotations
-
 import time
 
 import click

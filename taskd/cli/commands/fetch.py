@@ -1,7 +1,5 @@
 """taskd fetch: download the files that tasks returned or left on their workers."""
 
-from __future__ import annotations
-
 import os
 import shlex
 from itertools import takewhile

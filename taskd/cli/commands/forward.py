@@ -1,7 +1,5 @@
 """taskd forward: submit the tasks that applications have queued in their PostgreSQL database."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """taskd install and uninstall: manage taskd's systemd units on this machine."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 import shutil

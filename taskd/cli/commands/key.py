@@ -1,7 +1,5 @@
 """taskd key: manage the shared secret that joins machines into one cluster."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """taskd list: tasks in a table, newest first."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections import Counter

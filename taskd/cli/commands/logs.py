@@ -1,7 +1,5 @@
 """taskd logs: the output of a task."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

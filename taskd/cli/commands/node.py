@@ -1,7 +1,5 @@
 """taskd node: manage the cluster's machines."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """taskd node add, upgrade and remove: manage other machines over ssh."""
 
-from __future__ import annotations
-
 import click
 
 from taskd.cli.commands.start import ROLE, Role

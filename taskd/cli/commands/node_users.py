@@ -1,7 +1,5 @@
 """taskd node users and free-user: the pool of system users that run tasks on this machine."""
 
-from __future__ import annotations
-
 import click
 
 from taskd.cli.output import note, print_json, print_table, sanitize

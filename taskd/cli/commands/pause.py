@@ -1,7 +1,5 @@
 """taskd pause and taskd resume: reserve this machine for the person using it."""
 
-from __future__ import annotations
-
 import click
 
 from taskd.cli.output import plural, sanitize

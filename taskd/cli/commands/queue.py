@@ -1,7 +1,5 @@
 """taskd queue: queue priorities and concurrency limits."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Callable
 from typing import Any

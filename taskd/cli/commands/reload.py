@@ -1,7 +1,5 @@
 """taskd reload: make this machine's daemons reload their settings and handlers."""
 
-from __future__ import annotations
-
 import click
 
 from taskd.cli.output import note, sanitize, warn

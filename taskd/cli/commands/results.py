@@ -1,7 +1,5 @@
 """taskd results: an array's tasks as a table, with their parameters and results."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

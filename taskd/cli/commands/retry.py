@@ -1,7 +1,5 @@
 """taskd retry: rerun finished tasks as new tasks."""
 
-from __future__ import annotations
-
 import shlex
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """taskd run: run a command on the cluster as if it were local, with its output, exit code and Ctrl-C."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

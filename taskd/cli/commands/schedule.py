@@ -1,7 +1,5 @@
 """taskd schedule: recurring tasks, on a cron pattern or at an interval."""
 
-from __future__ import annotations
-
 import glob
 import json
 import os

@@ -1,7 +1,5 @@
 """taskd service: register, deregister and list the HTTP services that run tasks."""
 
-from __future__ import annotations
-
 import click
 
 from taskd.cli.output import instant_text, note, plural, print_json, print_table, sanitize, warn

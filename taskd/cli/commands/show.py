@@ -1,7 +1,5 @@
 """taskd show: everything about one task."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

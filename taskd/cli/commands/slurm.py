@@ -1,7 +1,5 @@
 """taskd slurm install: Slurm-compatible commands for existing scripts and programs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

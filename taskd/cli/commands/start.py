@@ -1,7 +1,5 @@
 """taskd start: run a daemon in the foreground, as systemd and containers expect."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """taskd status: the cluster on one screen, once or until Ctrl-C."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

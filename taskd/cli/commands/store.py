@@ -1,7 +1,5 @@
 """taskd store: one PostgreSQL database for all schedulers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

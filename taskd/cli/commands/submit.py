@@ -1,7 +1,5 @@
 """taskd submit: one task from the command line, or many from a file."""
 
-from __future__ import annotations
-
 import functools
 import os
 import shlex

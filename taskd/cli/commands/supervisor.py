@@ -1,7 +1,5 @@
 """taskd supervisor: runs the processes of a worker's tasks. The service manager starts it."""
 
-from __future__ import annotations
-
 import os
 
 import click

@@ -1,7 +1,5 @@
 """taskd token: remote HTTPS access to this machine's daemon."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path

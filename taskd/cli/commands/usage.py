@@ -1,7 +1,5 @@
 """taskd usage: the resources used by each user, queue or machine."""
 
-from __future__ import annotations
-
 import sys
 import time
 

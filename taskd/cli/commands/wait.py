@@ -1,7 +1,5 @@
 """taskd wait: wait for tasks to finish."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

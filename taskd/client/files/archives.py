@@ -4,8 +4,6 @@ An archive's name is its SHA-256 digest. It is packed once to compute the digest
 bytes are never stored.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Sequence

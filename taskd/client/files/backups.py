@@ -4,8 +4,6 @@ Each fetch that displaces a file creates `.taskd-backup/TIME-RANDOM/` in its des
 If `.taskd-backup` belongs to another user, it uses `.taskd-backup-UID`.
 """
 
-from __future__ import annotations
-
 import calendar
 import os
 import re

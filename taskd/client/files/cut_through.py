@@ -4,8 +4,6 @@ Nothing is written to the user's directory until the task has finished. This is 
 fetch downloads the results normally. An HTTPS client has no local node, and prefetches nothing.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from threading import Thread
 

@@ -4,8 +4,6 @@ A member is a file, directory or symlink in a task's archive, and its name is it
 is the local path at which the user expects it.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import posixpath

@@ -1,7 +1,5 @@
 """Resolves the local directory for a task's files from a template such as `--to 'runs/{lr}-{#}'`."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence

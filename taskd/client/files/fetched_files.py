@@ -4,8 +4,6 @@ If several tasks have a file for the same local path, their files are diverted t
 (see destination.py).
 """
 
-from __future__ import annotations
-
 import errno
 import io
 import logging

@@ -1,7 +1,5 @@
 """Selects the files to send with a task."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

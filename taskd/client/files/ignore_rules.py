@@ -5,8 +5,6 @@ without git or a repository, for directories in which git lists nothing, in an i
 and for untracked files of a nested repository.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -201,7 +199,7 @@ def _git(*arguments: str) -> str:
         raise InvalidRequest(
             f"git did not respond within {GIT_TIMEOUT_S:g} s. Try running it manually: {shlex.join(command)}"
         ) from None
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
     return os.fsdecode(completed.stdout)
 

@@ -3,8 +3,6 @@
 See docs/decisions/0114-recoverable-file-conflicts.md.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Hashes the file and input archives of new tasks, and records the paths that they came from."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -5,8 +5,6 @@ two cuts. They are chosen by priority sampling (Duffield, Lund and Thorup, 2007)
 number. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
-from __future__ import annotations
-
 import heapq
 import zlib
 from collections.abc import Collection, Iterator, Sequence

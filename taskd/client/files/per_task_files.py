@@ -4,8 +4,6 @@ Each path becomes a tar archive. Small archives are concatenated into one stored
 those at its offsets. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

@@ -5,8 +5,6 @@ records live in the user's own cache. They never come from the daemon, which cou
 user's files.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

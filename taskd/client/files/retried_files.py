@@ -1,7 +1,5 @@
 """Fetches the files of retries as they finish, to the destinations of their original submissions. Blocking."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 

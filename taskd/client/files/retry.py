@@ -6,8 +6,6 @@ A retry takes two requests. The first asks which tasks would be rerun, because o
 retries and dependencies. The second supplies new archives for the tasks that have a local record (records.py).
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os
@@ -55,7 +53,7 @@ class Retry:
         self._ongoing_ids: list[str] = []  # earlier retries of the selected tasks that have not finished
         self._files = files
         self._same_files_option = same_files_option
-        self._options = {name: value for name, value in options.items() if value is not None}
+        self._options: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
         self._has_replaced_files = False
         self._has_changed_files = False
         self._directories: set[str] = set()  # where the tasks were submitted

@@ -4,8 +4,6 @@ A program may replace its whole output directory. If the old directory was not s
 old files remain. They are only reported, because users also collect several runs in one directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress

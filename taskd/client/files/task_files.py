@@ -3,8 +3,6 @@
 This module blocks, so AsyncClient calls it in threads.
 """
 
-from __future__ import annotations
-
 import hashlib
 import json
 import logging
@@ -162,7 +160,7 @@ class TaskFiles:
         try:
             with self._files_transport() as transport:
                 transport.request(HttpRequest("PUT", f"/v1/files/{SIZE_CHECK_NAME}", send=abort_upload, size=size))
-        except (_UploadAccepted, NoDaemon):
+        except _UploadAccepted, NoDaemon:
             pass  # The submission reports a missing daemon.
         except ApiError as error:
             if error.code in codes:

@@ -1,7 +1,5 @@
 """Turns a task's `send`, `data` and `project` options into archives and API fields."""
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

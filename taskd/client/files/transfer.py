@@ -1,7 +1,5 @@
 """Transfer helpers: progress reporting, size checks, and concurrent uploads."""
 
-from __future__ import annotations
-
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence

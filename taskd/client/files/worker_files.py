@@ -1,7 +1,5 @@
 """Fetches files from the task directories that workers retain. Blocking."""
 
-from __future__ import annotations
-
 import io
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Chooses how many calls to batch into the next task: few if they are slow, many if they are fast. No I/O."""
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median
 

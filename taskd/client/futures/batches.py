@@ -1,11 +1,9 @@
 """Futures for calls, and the batches in which calls are sent. Each batch is one task."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent import futures
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec import Struct
 
@@ -15,8 +13,6 @@ from taskd.client.futures.blobs import Blob
 from taskd.client.futures.main_program import VariableSnapshot
 from taskd.client.futures.outcomes import Outcomes
 from taskd.client.futures.serialization import BUFFERS_MAX, Pickled
-
-Value = TypeVar("Value")
 
 BYTES_MAX = 16 << 20  # Total size of the calls in one batch. The first call may be any size.
 BLOBS_MAX = 1 + BUFFERS_MAX  # A batch may have as many blobs as a single call can have.
@@ -148,7 +144,7 @@ class CallBatch(futures.Future[Outcomes]):
                 future.set_result(value)
 
 
-class Future(futures.Future[Value]):
+class Future[Value](futures.Future[Value]):
     """The future of one call, as returned by `Executor.submit`.
 
     `result`, `exception` and `add_done_callback` work as in `concurrent.futures.Future`, with timeouts in seconds.

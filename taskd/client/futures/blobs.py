@@ -1,7 +1,5 @@
 """Large byte strings that are sent as content-addressed files, so that each machine receives them once."""
 
-from __future__ import annotations
-
 import hashlib
 import threading
 import weakref

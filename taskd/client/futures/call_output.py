@@ -1,7 +1,5 @@
 """Forwards the stdout and stderr of remote calls to this process's own streams, as a process pool would."""
 
-from __future__ import annotations
-
 import sys
 from base64 import b64decode
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A `ProcessPoolExecutor` that spans all machines of the cluster."""
 
-from __future__ import annotations
-
 import math
 import os
 import secrets
@@ -13,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
 from concurrent.futures.process import BrokenProcessPool
 from multiprocessing.context import BaseContext
-from typing import Any, TypeVar, Unpack
+from typing import Any, Unpack
 
 from taskd.client import Client, submission
 from taskd.client.directory import current_directory, current_umask
@@ -38,7 +36,6 @@ from taskd.client.submission import Options
 from taskd.errors import InvalidRequest
 from taskd.util.system.running_task import parent_field
 
-Value = TypeVar("Value")
 PickleCall = Callable[..., PickledCall]  # Takes the positional arguments, and optionally the keyword arguments.
 
 RETRY_TIMEOUT_S = 60.0  # How long the daemon or leader may be unavailable. A long computation should survive a reboot.
@@ -146,7 +143,7 @@ class Executor(futures.Executor):
         self._is_shut_down = False
         weakref.finalize(self, self._manager.close, wait=False)
 
-    def submit(self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
+    def submit[Value](self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
         """Call `fn(*args, **kwargs)` on one of the machines. Function and arguments are copied before this returns.
 
         Args:
@@ -171,7 +168,7 @@ class Executor(futures.Executor):
             self._send(call, future)
         return future
 
-    def map(
+    def map[Value](
         self,
         fn: Callable[..., Value],
         *iterables: Iterable[Any],

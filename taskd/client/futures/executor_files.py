@@ -1,7 +1,5 @@
 """Uploads the files that all of an Executor's processes get: its `send`, `data` and `project` options."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

@@ -7,8 +7,6 @@ changes one of them or calls need more.
 The variables that the initializer needs are sent once and never replaced, because that would undo its work.
 """
 
-from __future__ import annotations
-
 import copy
 import hashlib
 import pickle

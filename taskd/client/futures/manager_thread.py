@@ -4,8 +4,6 @@ A stream is one HTTP request whose response delivers the results of some tasks. 
 what submits them.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import socket
@@ -14,7 +12,6 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TypeVar
 
 from taskd.client import Client, endpoints
 from taskd.client.arrays import short_id
@@ -30,8 +27,6 @@ from taskd.client.responses import Result, decode_explanation, decode_wait_line
 from taskd.client.result_stream import ResultStream
 from taskd.client.streams import readable
 from taskd.client.submission import chunk_ids
-
-Value = TypeVar("Value")
 
 SILENCE_S = 3.0  # After this long without a result, check whether any machine can run the tasks.
 STREAMS_MAX = 40  # Above this many open responses, they are merged into requests for all outstanding results.
@@ -353,7 +348,7 @@ class ManagerThread:
                 self._client.cancel(others)
         self._finish(batch, error)
 
-    def _try_stream(self, stream: ResultStream[Result], operation: Callable[[], Value]) -> Value | None:
+    def _try_stream[Value](self, stream: ResultStream[Result], operation: Callable[[], Value]) -> Value | None:
         """Run `operation`, which opens or reads `stream`, and return its result, or None on an API error.
 
         If the daemon is overloaded, the stream is retried after a pause. On any other API error, it is closed and its

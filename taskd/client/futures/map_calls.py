@@ -1,7 +1,5 @@
 """Reads the calls of one `map`, sends them in batches, and yields their values in order."""
 
-from __future__ import annotations
-
 import math
 import threading
 import time

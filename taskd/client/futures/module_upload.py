@@ -1,7 +1,5 @@
 """Packs the user's own modules, which are sent to workers with the calls. Libraries must be installed there."""
 
-from __future__ import annotations
-
 import hashlib
 import importlib.util
 import io

@@ -1,7 +1,5 @@
 """Decodes the outcomes of a task's calls: their values, exceptions and warnings."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import warnings
@@ -70,7 +68,7 @@ class Outcomes:
         traceback = _FRAME_WITHOUT_CODE.sub(_with_source_line, traceback)
         try:
             error: BaseException = _load(pickled)
-        except (Exception, SystemExit):  # The user's exception class may raise anything.
+        except Exception, SystemExit:  # The user's exception class may raise anything.
             error = TaskFailed(
                 f"{type_name}: {message}",
                 self._task_id,

@@ -3,8 +3,6 @@
 These functions are pickled by value, because that process does not have taskd.
 """
 
-from __future__ import annotations
-
 import abc
 import functools
 import types

@@ -4,8 +4,6 @@ Functions and classes of the main program are pickled by name, as in the standar
 objects that these names refer to. Lambdas, nested functions and local classes are pickled by value, with cloudpickle.
 """
 
-from __future__ import annotations
-
 import dis
 import functools
 import mmap

@@ -1,7 +1,5 @@
 """Encodes a batch as a task with its files, and decodes that task's result into outcomes."""
 
-from __future__ import annotations
-
 import pickle
 import re
 import sys

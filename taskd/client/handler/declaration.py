@@ -9,8 +9,6 @@ Example:
         def execute(self, params: dict): ...
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import importlib
@@ -23,7 +21,7 @@ from annotationlib import Format
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from datetime import timedelta
 from functools import cached_property, partial
-from typing import Any, ClassVar, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack, cast, overload
+from typing import Any, ClassVar, NamedTuple, TypedDict, Unpack, cast, overload
 
 import msgspec
 
@@ -38,8 +36,6 @@ from taskd.util.system.running_task import handler_call
 RETRIES_WITH_RETRY_ON = 3
 BACKOFF_DEFAULTS = {"initial": 1.0, "factor": 2.0, "max": 300.0, "jitter": 0.1}
 
-Arguments = ParamSpec("Arguments")
-Returned = TypeVar("Returned")
 Duration = float | str | timedelta
 
 
@@ -322,7 +318,7 @@ def _to_seconds(duration: Duration) -> float:
 def _validate_timeout_s(type: str, timeout: Duration) -> float:
     try:
         return _to_seconds(timeout)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise HandlerError(f'{type}: a timeout must be seconds or text such as "10m", not {timeout!r}') from None
 
 
@@ -335,7 +331,7 @@ def _validate_backoff(type: str, backoff: Duration | Mapping[str, Duration]) -> 
     error = HandlerError(f'{type}: a backoff must be a duration such as "10s", or a dict like {BACKOFF_DEFAULTS}')
     try:
         values = BACKOFF_DEFAULTS | {name: _to_seconds(value) for name, value in specified.items()}
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise error from None
     if values.keys() != BACKOFF_DEFAULTS.keys() or not 1 <= values["factor"] <= 100 or values["jitter"] > 1:
         raise error
@@ -416,9 +412,9 @@ def _definition_site(function: Callable[..., Any]) -> tuple[str, str]:
 
 
 @overload
-def task(type: Callable[Arguments, Returned], /) -> TaskFunction[Arguments, Returned]: ...
+def task[**Arguments, Returned](type: Callable[Arguments, Returned], /) -> TaskFunction[Arguments, Returned]: ...
 @overload
-def task(
+def task[**Arguments, Returned](
     type: str | None = None, /, **options: Unpack[HandlerOptions]
 ) -> Callable[[Callable[Arguments, Returned]], TaskFunction[Arguments, Returned]]: ...
 
@@ -448,7 +444,7 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
     if callable(type):
         return task(None, **options)(type)
 
-    def declare(function: Callable[Arguments, Returned]) -> TaskFunction[Arguments, Returned]:
+    def declare[**Arguments, Returned](function: Callable[Arguments, Returned]) -> TaskFunction[Arguments, Returned]:
         handler = Handler(type or default_type(function), function, takes_params=False, **options)
         register(handler)
         return add_submit_methods(function, handler.type, handler.task_options)
@@ -456,12 +452,11 @@ def task(type: Any = None, /, **options: Unpack[HandlerOptions]) -> Any:
     return declare
 
 
-Hook = TypeVar("Hook", bound=Callable[[Current], Iterator[None]])
 # Keyed by definition site.
 hooks: dict[tuple[str, str], Callable[[Current], contextlib.AbstractContextManager[None]]] = {}
 
 
-def around_calls(hook: Hook) -> Hook:
+def around_calls[Hook: Callable[[Current], Iterator[None]]](hook: Hook) -> Hook:
     """Declare a generator function that wraps each call of a handler in a worker, for error reports or tracing.
 
     The call runs at the `yield`, where its exception is raised too. The attempt fails even if the hook catches that

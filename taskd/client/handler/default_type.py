@@ -1,7 +1,5 @@
 """Derives the default type of an unnamed handler. Submitters and workers must derive the same one."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import sys

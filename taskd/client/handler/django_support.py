@@ -1,7 +1,5 @@
 """Django support for handler processes. Django is never imported unless the application uses it."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import AsyncIterator, Coroutine

@@ -3,8 +3,6 @@
 msgspec does the decoding, unless the hint uses pydantic. A hint that neither supports is an error.
 """
 
-from __future__ import annotations
-
 import abc
 import dataclasses
 import enum
@@ -242,7 +240,7 @@ def _parse_fraction(value: str | int) -> Fraction:
     numerator, _, denominator = str(value).partition("/")  # Fraction("1e999999999") itself would take hours.
     try:
         return Fraction(int(numerator), int(denominator or 1))
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         raise ValueError('Expected a fraction such as "1/3"') from None
 
 

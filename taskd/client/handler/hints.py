@@ -3,8 +3,6 @@
 This module handles the function and its schema; `hint_reader.py` handles a single hint.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import types

@@ -1,22 +1,16 @@
 """The methods that let a `@task` function submit itself: `send_mail.submit(order.id)`."""
 
-from __future__ import annotations
-
 import inspect
 from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, ParamSpec, Protocol, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Unpack, cast
 
 if TYPE_CHECKING:
     from taskd.client import AsyncHandle, Handle, Options
 
-Arguments = ParamSpec("Arguments")
-Returned = TypeVar("Returned")
-Returned_co = TypeVar("Returned_co", covariant=True)
 
-
-class TaskSubmitter(Generic[Arguments]):
+class TaskSubmitter[**Arguments]:
     """Submits calls of one handler, with a given set of options.
 
     All submitters of a process share one client. It finds the daemon as `taskd.Client()` does, can be used after a
@@ -83,7 +77,7 @@ class TaskSubmitter(Generic[Arguments]):
         return {**dict(zip(bound.arguments, args, strict=False)), **kwargs}
 
 
-class TaskFunction(Protocol[Arguments, Returned_co]):
+class TaskFunction[**Arguments, Returned](Protocol):
     """A function that is declared with `@task`. It can be called directly, and has the methods of `TaskSubmitter`.
 
     Attributes:
@@ -93,7 +87,7 @@ class TaskFunction(Protocol[Arguments, Returned_co]):
     task_type: str
     __name__: str
 
-    def __call__(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned_co: ...
+    def __call__(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Returned: ...
 
     def submit(self, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Handle:
         """See `TaskSubmitter.submit`."""
@@ -105,7 +99,7 @@ class TaskFunction(Protocol[Arguments, Returned_co]):
         """See `TaskSubmitter.with_options`."""
 
 
-def add_submit_methods(
+def add_submit_methods[**Arguments, Returned](
     function: Callable[Arguments, Returned], type: str, options: Mapping[str, Any]
 ) -> TaskFunction[Arguments, Returned]:
     """Give a handler function `submit`, `asubmit` and `with_options` attributes that run it as a task.

@@ -1,7 +1,5 @@
 """Opens a stream to a running command (see stream_frames.py)."""
 
-from __future__ import annotations
-
 import json
 import select
 import time
@@ -93,7 +91,7 @@ def read_fields(content: bytes) -> Json:
     """Decode the JSON object in a frame. Empty if it is malformed: the task's user can write anything there."""
     try:
         fields = json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return fields if isinstance(fields, dict) else {}
 

@@ -1,7 +1,5 @@
 """Forwards a local loopback port to a task's port. Each connection has its own stream."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Relays data between a stream and local input and output, until the remote process exits or the stream closes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

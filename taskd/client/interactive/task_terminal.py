@@ -1,7 +1,5 @@
 """Attaches to the terminal of a task's main command, for `taskd run -t` and `srun --pty`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from taskd.client import endpoints

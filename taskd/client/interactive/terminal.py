@@ -1,7 +1,5 @@
 """Connects the user's terminal to a terminal inside an attempt, and reattaches after a broken connection."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -1,7 +1,5 @@
 """Inputs that determine a project's environment, besides the project itself. Cheap to import."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,13 +1,10 @@
 """Describes a conda environment from its conda-meta records, without needing conda or a solver."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 from msgspec import Struct
@@ -23,7 +20,6 @@ from taskd.util.formats.urls import strip_url_credentials
 OLDEST_GLIBC = "2.17"  # micromamba itself needs this version.
 _GLIBC = re.compile(r"__glibc *>= *(2\.[0-9]+)")
 _FILE_BYTES_MAX = 1 << 20
-_Content = TypeVar("_Content")
 _TRIVIAL_DEPENDENCY = re.compile(
     r"#.*|(-r|--requirement)[ =]*(file:)?(\./)?requirements\.txt"
     r"|([\w-]+::)?\b(python|pip|setuptools|wheel)\b( *[=<>~!0-9][\w.*=<>~!,]*)?"
@@ -141,7 +137,7 @@ class CondaEnvironment:
         return ordered
 
 
-def _read(path: Path, content_type: type[_Content]) -> _Content:
+def _read[Content](path: Path, content_type: type[Content]) -> Content:
     try:
         return msgspec.json.decode(path.read_bytes(), type=content_type)
     except ValueError as error:

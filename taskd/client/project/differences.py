@@ -3,8 +3,6 @@
 Each note is one line, and says what to do instead.
 """
 
-from __future__ import annotations
-
 import configparser
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Finds the root of the project that a directory belongs to, and the file that lists its packages."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Describes a project's environment, so that each worker can build it (shim/python_environment.py)."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import os

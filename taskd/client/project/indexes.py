@@ -1,7 +1,5 @@
 """Reads the package indexes that a project configures. All other packages come from the worker's own index."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Inspects the virtual or conda environment in which the user runs the project locally."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """Finds the packages whose source is a project directory. Workers rebuild them for each attempt."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re
@@ -126,5 +124,5 @@ def _git_state(directory: Path) -> bytes:
         return subprocess.run(
             command, cwd=directory, stdin=subprocess.DEVNULL, capture_output=True, timeout=GIT_TIMEOUT_S, check=False
         ).stdout
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return b""

@@ -1,7 +1,5 @@
 """Obtains micromamba, which is sent with a conda environment and builds it on the worker."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import http.client

@@ -1,7 +1,5 @@
 """Decides which project notes to show. A note that appears on every run trains people to ignore all notes."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Sequence

@@ -8,8 +8,6 @@ A package is declared if the project's manifest needs it, and installed if the u
 specifies one exact version, URL or path. A special build has a local version, such as 2.5.1+cu121.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import tomllib

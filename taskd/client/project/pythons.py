@@ -1,7 +1,5 @@
 """Chooses a submission's Python version, and the other systems that can use the same package list."""
 
-from __future__ import annotations
-
 import platform
 from collections.abc import Iterable
 from typing import NamedTuple

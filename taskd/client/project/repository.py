@@ -3,8 +3,6 @@
 Nothing in the rest of the repository causes a task to be rejected. The project is instead sent alone, with a note.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Collection, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Parses requirements.txt files, both handwritten ones and uv's output."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections import ChainMap, defaultdict

@@ -5,8 +5,6 @@ change. All of a project's tasks thus get the same packages. Only a branch or a 
 submission.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Collects everything that the `project` option adds to a task."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Sequence
 from typing import NamedTuple

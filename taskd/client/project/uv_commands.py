@@ -1,7 +1,5 @@
 """Runs uv to get the exact versions of a project's packages, in requirements.txt format."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

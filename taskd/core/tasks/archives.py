@@ -3,8 +3,6 @@
 For snapshots, see checkpoints.py.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from typing import Literal

@@ -7,8 +7,6 @@ leader writes the same tasks. Clients can only choose version 7 IDs, so no clien
     array task  the same     | version 8 | 1 | the same       | its index
 """
 
-from __future__ import annotations
-
 import zlib
 from bisect import bisect_right
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The compact form of tasks that are only on disk: their IDs, each paired with the time that orders it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from struct import Struct as Layout
 

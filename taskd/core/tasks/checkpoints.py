@@ -9,8 +9,6 @@ An attempt's state is newer than that of all attempts before it in the record, r
 it was reported. See docs/decisions/0131-resume-from-directory-snapshots.md.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

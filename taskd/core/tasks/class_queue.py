@@ -9,8 +9,6 @@ next page is read.
 Age is the submission time, then the ID. A timed ID packs both so that its bytes sort by age.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heapify, heappop, heappush, nsmallest
 from itertools import chain

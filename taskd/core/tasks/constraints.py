@@ -4,8 +4,6 @@ The forms are `key=value`, `key!=value`, `key in a,b`, `key not in a,b`, `key` (
 it), `key|other` (has either label), and `key>=2.28` (for versions, integers and sizes).
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Literal

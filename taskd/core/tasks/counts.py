@@ -4,8 +4,6 @@ The counts are updated incrementally, because counting millions of tasks takes t
 how much it counts toward the class limit (see scheduling_class.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 

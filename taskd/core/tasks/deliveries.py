@@ -3,8 +3,6 @@
 A delivery is an attempt whose command has exited, and whose result files are still being uploaded.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

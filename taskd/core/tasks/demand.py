@@ -1,7 +1,5 @@
 """Measures how much of each shared limit new tasks would use."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

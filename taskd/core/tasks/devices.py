@@ -4,8 +4,6 @@ A task takes either whole devices or a share of one device, and the shares of a 
 the devices. The leader runs the same algorithm, so that it sends only tasks that fit. Amounts are in milli-units.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from math import ceil

@@ -1,7 +1,5 @@
 """Task groups: sets of similar tasks whose failures are counted together (scheduler/leader/breakers.py)."""
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import NOTIFY, TaskSpec
 
 # The ID of a sweep or of a single command; or the owner, type and Executor function of calls.

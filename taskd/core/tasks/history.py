@@ -4,8 +4,6 @@ The retention mark is stored in the row's `notability` column. An array's mark a
 docs/decisions/0113-retention-and-eviction.md.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from taskd.core.tasks.spec import Attempt, Record, TaskSpec, decode_report

@@ -4,8 +4,6 @@ An ID derived from an idempotency key must be the same on every scheduler, so it
 window. Listings order such keyed tasks by their submission time instead.
 """
 
-from __future__ import annotations
-
 from taskd.core.tasks.arrays import is_array_task
 from taskd.protocol.messages import TaskRow
 

@@ -4,8 +4,6 @@ The counter increases with each job. The leader's index is its position among th
 leaders use the same counter values but different indexes. See docs/decisions/0056-slurm-compatibility-layer.md.
 """
 
-from __future__ import annotations
-
 SLURM_JOB = "slurm-job"  # The software that sbatch requests. Each task with this software gets a job number.
 JOB_LABEL = ("slurm", "job")  # The label that identifies sbatch jobs in listings.
 JOB_COUNTER_NAME = "job numbers"  # The watermark that holds the next counter value. It has no owner.

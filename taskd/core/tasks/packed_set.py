@@ -3,8 +3,6 @@
 It holds the IDs of millions of tasks that are only on disk. A dict of IDs would need ten times as much memory.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from heapq import nsmallest
 from itertools import islice
@@ -85,7 +83,7 @@ class PackedSet:
             if elements[0] <= greatest:
                 return False
         successors = islice(elements, 1, None)
-        return all(map(lt, elements, successors))
+        return all(map(lt, elements, successors, strict=False))
 
     def discard(self, element: bytes) -> bool:
         """Remove an element. Returns whether it was present."""

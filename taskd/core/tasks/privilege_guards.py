@@ -4,8 +4,6 @@ A worker's labels determine the kinds that it rejects, and a task's spec determi
 masks, which placement compares. See docs/decisions/0030-trust-nodes-and-track-origin.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 ORIGIN_LABEL = "taskd.origin"

@@ -1,7 +1,5 @@
 """The settings of a named queue, stored as JSON in a metadata row."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

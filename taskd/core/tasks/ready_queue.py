@@ -7,8 +7,6 @@ A task that must avoid some workers moves to a side queue of its scheduling clas
 go to those workers. Side queues are small and always in memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 

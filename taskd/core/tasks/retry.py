@@ -1,7 +1,5 @@
 """Pure functions that decide whether and when a task is retried."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import takewhile
 from random import Random

@@ -3,8 +3,6 @@
 A run is identified by its scheduled time, so two leaders that both start it create only one task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Literal
 

@@ -3,8 +3,6 @@
 Placement checks them once for all tasks of a class.
 """
 
-from __future__ import annotations
-
 from taskd.core.tasks.constraints import Constraint, parse
 from taskd.core.tasks.privilege_guards import task_kinds
 from taskd.core.tasks.slots import needs_own_process

@@ -9,8 +9,6 @@ them again, because it does not trust a worker key. Splitting a row across messa
 written whole.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import (

@@ -3,8 +3,6 @@
 A slot is divided into SLOT_PARTS parts, so that fractions can be counted in integers.
 """
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol.messages import Offer
 

@@ -4,8 +4,6 @@ Times are UTC seconds since 1970, durations are in seconds, and memory is in byt
 (including memory) are integers in milli-units (`to_milli_units`), so that sums stay exact.
 """
 
-from __future__ import annotations
-
 import builtins
 import re
 from enum import IntEnum
@@ -685,7 +683,7 @@ def decode_report(data: bytes) -> Report:
     """Decode an attempt's report. Never raises: empty data gives NO_REPORT, and corrupt data UNREADABLE_REPORT."""
     try:
         return _decode_report(data) if data else NO_REPORT
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         return UNREADABLE_REPORT
 
 

@@ -6,8 +6,6 @@ docs/decisions/0047-array-tasks-are-ordinary-tasks.md.
 The leader and the API each load the rows in their own way, but only this module interprets them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property

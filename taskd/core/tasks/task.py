@@ -1,7 +1,5 @@
 """A task in the leader's memory. Only `Task.move` and `Task.update_from` change its state."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.scheduling_class import SchedulingClass

@@ -1,7 +1,5 @@
 """Task timers: start times and start deadlines. Tasks that are due far in the future may be only on disk."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import IntEnum
 

@@ -1,7 +1,5 @@
 """Online backups: a subprocess copies the database to a temporary file, which is streamed and then deleted."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

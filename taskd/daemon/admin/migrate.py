@@ -1,7 +1,5 @@
 """Implements `taskd store`: checks a shared database and migrates a scheduler's tasks. Requires asyncpg."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Restores a backup by installing a verified copy of the database in an unused state directory."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -1,7 +1,5 @@
 """RPC between nodes: relays a client's request to the node that can handle it, and streams the response back."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from urllib.parse import parse_qsl, urlencode

@@ -1,7 +1,5 @@
 """Relays the leader's queries about task directories to workers as internal requests."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

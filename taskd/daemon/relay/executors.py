@@ -4,8 +4,6 @@ An Executor's ID is random and visible only to its owner and administrators, so 
 authorization.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress

@@ -4,8 +4,6 @@ Limits apply per body, per peer, and across all peers. Any number of peers can s
 limits actually bound memory use.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Reads task output from other nodes: the leader sends an internal request to the worker that has the files."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 

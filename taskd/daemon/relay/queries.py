@@ -1,7 +1,5 @@
 """Sends a query from the leader to another node as an internal request."""
 
-from __future__ import annotations
-
 import msgspec
 
 from taskd.api.service import ApiRequest, Caller

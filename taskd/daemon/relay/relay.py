@@ -5,8 +5,6 @@ Clients therefore see only a short delay when a leader fails. Streams in progres
 requested again and deduplicated, events continue from the next leader, and other streams end with an error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -169,7 +167,7 @@ async def _stream_across_leaders(relayed: _RelayedRequest, response: ApiResponse
                         return
                 elif results is None or not results.has_ended_early:
                     return
-            except (PeerLost, ResponseAborted):
+            except PeerLost, ResponseAborted:
                 if has_started and not can_resume:
                     raise
 

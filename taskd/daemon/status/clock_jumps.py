@@ -1,7 +1,5 @@
 """Detects jumps of the system clock, which affect delays, deadlines and schedules."""
 
-from __future__ import annotations
-
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.values import format_duration
 

@@ -1,7 +1,5 @@
 """Finds cluster-wide problems, and node problems that only another node can see."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence

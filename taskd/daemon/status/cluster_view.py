@@ -1,7 +1,5 @@
 """Builds the user-facing cluster view from a node's state: nodes, queues, leader and replicas."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -591,7 +589,7 @@ def _is_json_object(text: bytes) -> bool:
     """Whether bytes from another node are a valid JSON object."""
     try:
         return isinstance(msgspec.json.decode(text), dict)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return False
 
 

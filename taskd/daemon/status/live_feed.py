@@ -4,8 +4,6 @@ summary.py computes its content. Without readers, only the recent time series of
 tasks are maintained.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """Builds the user-facing view of a worker's machine: its measured usage and running tasks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from itertools import islice

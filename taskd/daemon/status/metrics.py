@@ -1,12 +1,9 @@
 """Prometheus metrics. They are computed at scrape time, so they cost nothing otherwise."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
-from typing import TypeVar
 
 from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, InfoMetricFamily
@@ -23,8 +20,6 @@ from taskd.scheduler.stats import SECONDS_BOUNDS, Histogram
 from taskd.schema.problems import ProblemView
 from taskd.transport.mesh import PeerView
 from taskd.version import VERSION
-
-_Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 
 
 class NodeCollector(Collector):
@@ -205,7 +200,9 @@ def _worker_state(worker: KnownWorker) -> str:
     return "up" if worker.drain_reason is None else "drained"
 
 
-def _with_samples(family: _Family, values: Iterable[tuple[Sequence[str], float]]) -> _Family:
+def _with_samples[Family: (GaugeMetricFamily, CounterMetricFamily)](
+    family: Family, values: Iterable[tuple[Sequence[str], float]]
+) -> Family:
     """Add a sample to `family` for each combination of labels, and return it."""
     for labels, value in values:
         family.add_metric(labels, value)

@@ -5,11 +5,8 @@ Each node checks itself and sends its findings to all schedulers. The leader add
 finds it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -33,7 +30,6 @@ Check = Callable[[], Iterable[Problem]]
 """Returns one component's current problems. Called several times a second, so it must not block."""
 
 _Key = tuple[int | None, str, str]  # node id, kind, subject
-_Finding = TypeVar("_Finding")
 
 
 class ProblemList:
@@ -130,7 +126,7 @@ class ProblemList:
             found.insert(0, BUG)
         return tuple(self._with_first_seen(local_id, problem) for problem in found[:NODE_PROBLEMS_MAX])
 
-    def _run_guarded(self, check: Callable[[], Iterable[_Finding]]) -> list[_Finding]:
+    def _run_guarded[FindingT](self, check: Callable[[], Iterable[FindingT]]) -> list[FindingT]:
         """Run a check and catch its errors. Tasks do not depend on checks, so a bug in one must not kill the daemon."""
         try:
             return list(check())

@@ -1,7 +1,5 @@
 """The leader's view of services and Python handlers, for `GET /v1/services`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Iterator

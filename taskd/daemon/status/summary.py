@@ -1,7 +1,5 @@
 """Summarizes the cluster from the leader's existing counters, at a cost independent of the number of tasks."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Collects the files returned by a task's dependencies, for an attempt with `after_files`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Decides whether this worker accepts new tasks, based on its configured hours, `taskd pause`, and its health."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

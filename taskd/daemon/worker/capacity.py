@@ -4,8 +4,6 @@ cgroup v2 limits apply, because a container or service may be restricted to part
 expected at their standard paths.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -3,8 +3,6 @@
 A snapshot is stored in the file store as an index plus packs that hold the file contents.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -7,8 +7,6 @@ Amounts are in milli-units of a device. A GPU is excluded from new attempts whil
 outside taskd.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec import Struct

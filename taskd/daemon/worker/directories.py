@@ -1,7 +1,5 @@
 """Handles the leader's queries about task directories on this worker."""
 
-from __future__ import annotations
-
 import asyncio
 
 from taskd.api.time_slicing import FairShare

@@ -6,8 +6,6 @@ which it lists and removes on request. See docs/decisions/0113-retention-and-evi
 Free space includes inodes. Files in transit are results and snapshots being uploaded, whose space will soon be freed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

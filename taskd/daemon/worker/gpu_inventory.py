@@ -4,8 +4,6 @@ A GPU's number is its index, which shifts when an earlier card disappears. Its n
 CUDA_VISIBLE_DEVICES: a number or a UUID prefix. The listing is the latest output of nvidia-smi.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from math import ceil

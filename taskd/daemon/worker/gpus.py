@@ -1,7 +1,5 @@
 """Polls the GPUs through the supervisor and keeps the worker's devices up to date."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

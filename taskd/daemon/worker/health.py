@@ -6,8 +6,6 @@ A check's margin multiplies the resources that must be free. It is higher while 
 hysteresis against flapping.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

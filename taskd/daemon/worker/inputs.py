@@ -7,8 +7,6 @@ of these files. Shims and handler processes receive them as descriptors, because
 A shim copies the file into the attempt's directory, where it is available in containers and after a worker restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

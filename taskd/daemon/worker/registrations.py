@@ -5,8 +5,6 @@ settings take precedence. A registration that conflicts with them or with a Pyth
 permission, is suspended and reported but never deleted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections import deque

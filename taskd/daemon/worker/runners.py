@@ -1,7 +1,5 @@
 """Wires up a worker's runners and builds its offer: the slots, resources, labels and task types it advertises."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib.metadata
 import os

@@ -6,8 +6,6 @@ leader's circuit breakers stop further dispatch (scheduler/leader/breakers.py).
 See docs/decisions/0102-http-services.md for the rationale.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

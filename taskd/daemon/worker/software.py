@@ -4,8 +4,6 @@ A wrapper command can run the task in a container, for example. Software is ofte
 disappear, so its paths are accessed only in threads and shims, and are rechecked periodically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

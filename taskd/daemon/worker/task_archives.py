@@ -5,8 +5,6 @@ therefore verifies the archives of an attempt that failed to start, before their
 function tasks, which no shim reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Limits the thread pools of numerical libraries to the task's CPUs rather than the machine's."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.effects import LaunchRequest

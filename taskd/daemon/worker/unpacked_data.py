@@ -3,8 +3,6 @@
 A data set is transferred in parts, each of which is one archive. The supervisor holds the unpacked parts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Collection

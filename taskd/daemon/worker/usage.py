@@ -1,7 +1,5 @@
 """Measures this machine's actual resource usage, by tasks and all other programs, and reports large changes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shutil
@@ -90,7 +88,7 @@ def is_large_change(old: Usage, new: Usage) -> bool:
         _differs(old.cpu_load, new.cpu_load, LOAD_STEP)
         or _differs(old.memory_available_bytes, new.memory_available_bytes, memory_step_bytes)
         or _differs(old.disk_free_bytes, new.disk_free_bytes, disk_step_bytes)
-        or any(map(_is_large_gpu_change, old.gpus, new.gpus))
+        or any(map(_is_large_gpu_change, old.gpus, new.gpus, strict=False))
     )
 
 

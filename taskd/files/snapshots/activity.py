@@ -5,8 +5,6 @@ contribute constantly and saves only occasionally, so a time is quiet if its sco
 history.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import deque

@@ -8,8 +8,6 @@ The spool is a local file that buffers chunks until they are uploaded. A file's 
 write is certain to change them, so the file need not be reread while they stay the same.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

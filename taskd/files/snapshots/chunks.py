@@ -4,8 +4,6 @@ A chunk is a piece of a file, identified by its digest. The spool is a single lo
 is a sequence of chunks uploaded as one archive.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import defaultdict

@@ -4,8 +4,6 @@ Unchanged data has the same mtimes in every attempt, on any worker. A file chang
 the task has written, even if the user edited it while the task was running.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

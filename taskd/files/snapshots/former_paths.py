@@ -4,8 +4,6 @@ Programs store absolute paths in their checkpoints and create missing directorie
 they would otherwise write their results to the old path, where they would never be collected.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

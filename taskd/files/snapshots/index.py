@@ -8,8 +8,6 @@ Names are bytes, because they need not be UTF-8. They are relative to the sandbo
 contents.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Restores a snapshot into an attempt's empty sandbox root. The snapshot comes from another worker and is untrusted."""
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import os

@@ -5,8 +5,6 @@ that name or has created files in the same subdirectory: it probably comes from 
 for a newer checkpoint. Files written by a fetch are never added.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -222,7 +220,7 @@ class InputFileOverlay:
                 return None
         try:
             return os.lstat(self._sandbox_path(name))
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
 
     def _sandbox_path(self, name: bytes) -> bytes:

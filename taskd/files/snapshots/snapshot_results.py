@@ -3,8 +3,6 @@
 The snapshot comes from a worker and is untrusted. This also runs in clients, including on Windows.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import posixpath

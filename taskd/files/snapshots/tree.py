@@ -1,7 +1,5 @@
 """Reads a directory that its program may be modifying. Never follows symlinks. All functions raise OSError."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

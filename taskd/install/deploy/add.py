@@ -1,7 +1,5 @@
 """`taskd node add`: installs the service on other machines, and runs a test task on each."""
 
-from __future__ import annotations
-
 import getpass
 import ipaddress
 import json

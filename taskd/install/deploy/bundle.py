@@ -3,8 +3,6 @@
 See docs/decisions/0041-deployment-over-ssh.md.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Queries the cluster through the local service's taskd, which may need sudo and be a different version."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

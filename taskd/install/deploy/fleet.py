@@ -1,13 +1,11 @@
 """The machines of one operation: connects to them, runs steps on them in parallel, and tracks their failures."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from multiprocessing.pool import ThreadPool
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from taskd.errors import ConfigError
 from taskd.install.deploy.inventory import read_inventory
@@ -17,8 +15,6 @@ from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import MachineFailed, MachineShell, Unreachable
 
 CONCURRENCY_MAX = 16
-
-Item = TypeVar("Item")
 
 
 class Console(Protocol):
@@ -157,7 +153,7 @@ def open_fleet(console: Console) -> Iterator[Fleet]:
             fleet.close()
 
 
-def run_in_parallel(items: list[Item], step: Callable[[Item], object]) -> dict[Item, MachineFailed]:
+def run_in_parallel[Item](items: list[Item], step: Callable[[Item], object]) -> dict[Item, MachineFailed]:
     """Run a step for all items, and return the failures."""
 
     def attempt(item: Item) -> MachineFailed | None:

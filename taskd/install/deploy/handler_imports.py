@@ -4,8 +4,6 @@ The source is parsed, never imported. It may belong to a different user than the
 it may need variables that only the service has. Dynamically imported modules are therefore not found.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.metadata
 import importlib.util
@@ -79,7 +77,7 @@ def _parse_imports(file: Path, package: str) -> Iterator[str]:
     """Yield the absolute names that a file imports anywhere, including in functions. Some are not modules."""
     try:
         tree = ast.parse(file.read_bytes())
-    except (OSError, SyntaxError, ValueError, RecursionError, MemoryError):
+    except OSError, SyntaxError, ValueError, RecursionError, MemoryError:
         return  # The worker reports that.
     for node in _nodes_that_may_run(tree):
         if isinstance(node, ast.Import):

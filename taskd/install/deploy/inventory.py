@@ -3,8 +3,6 @@
 This is a local file rather than cluster data, because only this user's ssh configuration can reach them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from pathlib import Path
 

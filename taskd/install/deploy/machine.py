@@ -4,8 +4,6 @@ A managed installation is a directory that we unpacked the running taskd into (p
 includes a Python (bundle.py). A preexisting installation is a taskd that was installed in any other way.
 """
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Iterable, Sequence

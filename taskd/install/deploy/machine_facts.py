@@ -1,7 +1,5 @@
 """Surveys a machine before anything is changed on it."""
 
-from __future__ import annotations
-
 import shlex
 import socket
 import sys

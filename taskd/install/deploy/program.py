@@ -5,8 +5,6 @@ other machine unpacks them into a virtual environment of its own Python. A machi
 instead (bundle.py).
 """
 
-from __future__ import annotations
-
 import hashlib
 import importlib.metadata
 import io

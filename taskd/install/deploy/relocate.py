@@ -4,8 +4,6 @@ Its build settings reference the directory that it was downloaded to. On this ma
 directory and plant headers that would be compiled into a project's extensions.
 """
 
-from __future__ import annotations
-
 import runpy
 import sys
 import sysconfig

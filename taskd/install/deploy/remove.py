@@ -1,7 +1,5 @@
 """`taskd node remove`: drains machines, uninstalls taskd from them, and removes their nodes from the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from taskd.errors import ConfigError

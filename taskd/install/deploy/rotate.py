@@ -1,7 +1,5 @@
 """`taskd key rotate` for a cluster built with `taskd node add`: distributes the new key to all its machines."""
 
-from __future__ import annotations
-
 import time
 
 from taskd.install.deploy.cluster import is_connected, list_nodes

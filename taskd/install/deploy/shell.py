@@ -1,7 +1,5 @@
 """Runs shell scripts on a machine: over the system's ssh, or directly on this machine."""
 
-from __future__ import annotations
-
 import base64
 import os
 import shutil

@@ -4,8 +4,6 @@ The schedulers stop first and start last, so that no leader times out a restarti
 Commands keep running while their worker restarts.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

@@ -1,7 +1,5 @@
 """Connects to the application's database and translates its errors into actionable ones."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -4,8 +4,6 @@ A row's ID is also its task ID, so submission is idempotent: resending a row aft
 several forwarders can run concurrently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal
@@ -144,7 +142,7 @@ class Forwarder:
         """Return the reason to reject this row's task, or "" if it may be submitted."""
         try:
             task = _decode_task(row["task"])  # Decode it like the API, which infers a missing type from other fields.
-        except (msgspec.DecodeError, RecursionError):
+        except msgspec.DecodeError, RecursionError:
             return await self._validation_error(row)
         name = task.type
         if not self._is_allowed_type(name):

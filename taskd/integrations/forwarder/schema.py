@@ -1,7 +1,5 @@
 """The SQL that a database administrator runs once per application to set up the outbox."""
 
-from __future__ import annotations
-
 TASK_BYTES_MAX = 1 << 20
 
 # An ID consists of milliseconds, the version (7), microseconds and 62 random bits. Tasks of one transaction therefore

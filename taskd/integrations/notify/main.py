@@ -3,8 +3,6 @@
 Other users may see this program's output, and Apprise's log can contain the address, so only fixed strings are printed.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import re

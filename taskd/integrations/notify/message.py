@@ -1,7 +1,5 @@
 """Composes the notification for finished tasks: state counts, the main failure reasons, and suggested commands."""
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

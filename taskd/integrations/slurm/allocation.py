@@ -4,8 +4,6 @@ A job's `srun` processes coordinate only through files. Each running step has a 
 flock(2), so the share is released however that `srun` exits.
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

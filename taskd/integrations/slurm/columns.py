@@ -1,7 +1,5 @@
 """Formatters for the job columns of squeue, sacct and scontrol, one function per column."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import time

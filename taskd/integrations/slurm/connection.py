@@ -1,7 +1,5 @@
 """Connects the Slurm commands to the daemon."""
 
-from __future__ import annotations
-
 from taskd.client.transport import Transport
 
 RETRY_S = 30.0  # Long enough for a failover or a daemon restart.

@@ -1,7 +1,5 @@
 """Parses the --dependency option."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from taskd.integrations.slurm.job_ids import parse_job_id

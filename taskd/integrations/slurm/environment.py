@@ -1,7 +1,5 @@
 """Builds the environment variables of jobs and steps."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Uses only the standard library, because wrapper processes have no other packages.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Parses the --constraint option into the labels that a machine must have."""
 
-from __future__ import annotations
-
 import re
 
 CLAUSES_MAX = 24

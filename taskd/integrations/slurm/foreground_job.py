@@ -1,7 +1,5 @@
 """srun outside a job: submits a job that runs the same srun, and prints its output until it finishes."""
 
-from __future__ import annotations
-
 import json
 import os
 import select
@@ -62,7 +60,7 @@ def run_as_job(cli_options: OptionValues, arguments: Sequence[str], command: Seq
             else:
                 is_complete = _print_output(transport, task_id, job_number, is_quiet=bool(options.get(opt.QUIET)))
             result = wait_for_result(transport, task_id)
-        except (KeyboardInterrupt, BrokenPipeError):
+        except KeyboardInterrupt, BrokenPipeError:
             transport.request(endpoints.cancel_once(task_id))
             print(f"srun: job {job_number} was cancelled", file=sys.stderr, flush=True)
             raise
@@ -77,7 +75,8 @@ def run_as_job(cli_options: OptionValues, arguments: Sequence[str], command: Seq
 def _build_task(options: OptionValues, command: Sequence[str], *, has_terminal: bool) -> Json:
     """Build the task for a foreground job: like sbatch's, but never retried if its worker is lost."""
     name = options.text(opt.JOB_NAME) or os.path.basename(command[0])
-    task = job_submission.build_task(options, name, command) | {"on_lost": "fail"}  # Output must not be printed twice.
+    task = job_submission.build_task(options, name, command)
+    task["on_lost"] = "fail"  # Output must not be printed twice.
     if opt.CPUS_PER_TASK in options:
         task["env"]["SRUN_CPUS_PER_TASK"] = options.text(opt.CPUS_PER_TASK)
     if has_terminal:

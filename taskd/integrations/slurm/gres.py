@@ -1,7 +1,5 @@
 """Parses generic resources, mainly GPUs: the values of --gres, --gpus and --gpu-bind."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Reads the #SBATCH lines of a job script."""
 
-from __future__ import annotations
-
 import string
 from collections.abc import Iterator
 from typing import NamedTuple

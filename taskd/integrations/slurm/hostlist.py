@@ -1,7 +1,5 @@
 """Expands and compresses host lists with ranges, such as `lab[01-04,7],big`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Writes the launcher scripts for the Slurm commands."""
 
-from __future__ import annotations
-
 import os
 import shlex
 

@@ -4,8 +4,6 @@ It remains the script's parent, sends the --signal warning, and propagates the s
 standard library.
 """
 
-from __future__ import annotations
-
 import math
 import os
 import pwd

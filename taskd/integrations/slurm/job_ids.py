@@ -1,7 +1,5 @@
 """Parses job IDs: `100000420`, `100000420_7` for an array task, or `100000420_[1-3,7]`."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

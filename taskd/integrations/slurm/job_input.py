@@ -1,7 +1,5 @@
 """The job description that sbatch passes to the job wrapper on the task's standard input."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from typing import NamedTuple

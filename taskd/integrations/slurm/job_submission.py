@@ -1,7 +1,5 @@
 """Builds a task from a job script and its options, and submits it. Shared by sbatch and srun."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Jobs as listed by the daemon, and the filters shared by squeue, sacct and scancel."""
 
-from __future__ import annotations
-
 import json
 import pwd
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -212,7 +210,7 @@ def _user_name(user: str) -> str:
     """Resolve a --user value, which may be a numeric UID, to a name. An unknown UID is returned unchanged."""
     try:
         return pwd.getpwuid(int(user)).pw_name if user.isdecimal() else user
-    except (KeyError, OverflowError):
+    except KeyError, OverflowError:
         return user
 
 

@@ -1,7 +1,5 @@
 """Captures a login shell's environment, for jobs with --export=NONE."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import subprocess

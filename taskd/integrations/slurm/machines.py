@@ -1,7 +1,5 @@
 """Presents workers and queues as the nodes and partitions that sinfo and scontrol show."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import NamedTuple

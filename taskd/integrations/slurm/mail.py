@@ -1,7 +1,5 @@
 """Maps --mail-type and --mail-user to taskd notifications (docs/how-to/notifications.md)."""
 
-from __future__ import annotations
-
 from taskd.client.request import Json
 from taskd.errors import ConfigError
 from taskd.integrations.slurm import options as opt

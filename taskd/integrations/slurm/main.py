@@ -1,7 +1,5 @@
 """Entry point of the Slurm commands. Each command's module is imported only when needed."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence
@@ -29,7 +27,7 @@ def main(arguments: list[str]) -> NoReturn:
     try:
         code = _run(cast(CommandModule, import_module(f"taskd.integrations.slurm.commands.{name}")), rest)
         sys.stdout.flush()
-    except (BrokenPipeError, KeyboardInterrupt):
+    except BrokenPipeError, KeyboardInterrupt:
         code = INTERRUPTED_STATUS
     except (TaskdError, OSError) as error:
         message = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) and error.filename else error

@@ -4,8 +4,6 @@ The ranks of MPICH and its derivatives find each other through pmi.py. Open MPI 
 provide. Such a program is rejected if it can be detected, and otherwise fails in MPI_Init.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -58,6 +56,6 @@ def needs_pmix(path: str) -> bool:
         libraries = subprocess.run(
             [LDD, os.path.abspath(path)], capture_output=True, timeout=LDD_TIMEOUT_S, check=False
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     return _NEEDS_PMIX.search(libraries.stdout) is not None

@@ -4,8 +4,6 @@ An option with neither `help` nor `rejection` is ignored. That is allowed only i
 computes on one machine.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

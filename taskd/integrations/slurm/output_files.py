@@ -1,7 +1,5 @@
 """Expands the sbatch(1) file name patterns of --output, --error and --input, and opens the output files."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,21 +1,16 @@
 """Table-driven command-line parser that follows GNU getopt_long(3), as Slurm does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from taskd.errors import InvalidRequest
-
-Value = TypeVar("Value")
-Value_co = TypeVar("Value_co", covariant=True)
 
 # Tools choose their options based on this version, so it is the Slurm version that the tests compare against.
 VERSION = "slurm-taskd 22.05.8"
 REFERENCE = "docs/reference/slurm-commands.md"
 
 
-class Option(Generic[Value_co]):
+class Option[Value_co]:
     """A command-line option.
 
     Args:
@@ -91,7 +86,7 @@ class OptionValues:
     def __iter__(self) -> Iterator[Option[Any]]:
         return iter(self._texts)
 
-    def get(self, option: Option[Value]) -> Value | None:
+    def get[Value](self, option: Option[Value]) -> Value | None:
         """Return the option's parsed value, or None if it was not specified."""
         return option.read(self._texts[option]) if option in self._texts else None
 

@@ -4,8 +4,6 @@ Each rank has a socket on which it sends one request per line and waits for the 
 in Flux RFC 13, "Simple Process Manager Interface v1".
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

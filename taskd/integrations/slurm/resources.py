@@ -1,7 +1,5 @@
 """Computes a job's or step's resource request from its task, CPU, GPU and memory options."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 As in Slurm, a step is one srun call, and its tasks are the instances of the program that it starts.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -4,8 +4,6 @@ The value of the first three, called `pattern` here, is a file name pattern, `al
 task that is connected to srun's own stream.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import select

@@ -1,7 +1,5 @@
 """Runs a step's processes: starts them, forwards signals, and waits for them to exit."""
 
-from __future__ import annotations
-
 import errno
 import math
 import os

@@ -1,19 +1,15 @@
 """Table formatting and sorting for squeue and sinfo: --format, --Format and --sort."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from taskd.errors import InvalidRequest
-
-Row = TypeVar("Row")
 
 DEFAULT_WIDTH = 20  # default column width for --Format
 
 
-class Column(NamedTuple, Generic[Row]):
+class Column[Row](NamedTuple):
     """A column, with its `letter` for --format and its `names` for --Format. Either may be empty."""
 
     letter: str
@@ -22,7 +18,7 @@ class Column(NamedTuple, Generic[Row]):
     text: Callable[[Row], str]
 
 
-class _Cell(NamedTuple, Generic[Row]):
+class _Cell[Row](NamedTuple):
     column: Column[Row]
     width: int  # 0: as wide as the text
     is_right_aligned: bool
@@ -37,7 +33,7 @@ class _Cell(NamedTuple, Generic[Row]):
         return text + self.suffix
 
 
-class Layout(Generic[Row]):
+class Layout[Row]:
     """The format of a table row."""
 
     def __init__(self, prefix: str, cells: Sequence[_Cell[Row]]) -> None:
@@ -85,7 +81,7 @@ class Layout(Generic[Row]):
         return self._prefix + "".join(cell.render(printable(cell.column.text(row))) for cell in self._cells)
 
 
-def sorted_rows(rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
+def sorted_rows[Row](rows: Iterable[Row], order: str, columns: Sequence[Column[Row]]) -> list[Row]:
     """Sort rows by a Slurm --sort value such as `P,-t`: column letters, with "-" for descending order.
 
     Raises InvalidRequest.
@@ -108,7 +104,7 @@ def _sort_key(text: str) -> list[tuple[int, str]]:
     return [(len(parts), ""), *parts] if is_duration else parts
 
 
-def _column_by_letter(letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
+def _column_by_letter[Row](letter: str, columns: Sequence[Column[Row]]) -> Column[Row]:
     for column in columns:
         if column.letter == letter:
             return column

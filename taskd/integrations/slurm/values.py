@@ -3,8 +3,6 @@
 Parsers raise ValueError with a message that describes the valid values.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

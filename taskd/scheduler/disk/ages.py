@@ -7,8 +7,6 @@ also be old in leader time. Leader time and its stamps are stored in one waterma
 valid on its own, so a merge may keep any version: an age can be underestimated, but never overestimated.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 import msgspec

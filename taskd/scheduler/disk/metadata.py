@@ -11,8 +11,6 @@ All metadata is in memory, because it is small: at most METADATA_BYTES_MAX per r
 and schedules. Each owner has a share of the total.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """The nodes known to the cluster, including disconnected ones. Their rows are metadata, which only leaders write."""
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Iterator, Mapping
 
 import msgspec

@@ -10,8 +10,6 @@ ones wait for a standby.
 An lsn is a commit's sequence number within its term.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Tracks the core's database reads and routes each result to its requester."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tracks recently changed tasks, so that a peer that is slightly behind can catch up without a table scan."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ This is a version vector over terms instead of nodes (Parker et al., "Detection 
 Systems", IEEE TSE 1983). A change that the vector covers is stored on this node, or was stored and then purged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from taskd.protocol.messages import CommitId, Term

@@ -8,8 +8,6 @@ starts with everything that any live standby acknowledged to the previous leader
 is skipped, and rows that only it has are merged when it returns.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -6,8 +6,6 @@ ones. This module tracks the connected nodes and the leaders that they report.
 A claim is a scheduler's attempt to become leader, which the other schedulers grant or deny. See candidate.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ election.py decides which scheduler should lead, candidate.py runs a claim, and 
 is quiesced while it must not make decisions (quiesce.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

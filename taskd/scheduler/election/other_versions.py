@@ -4,8 +4,6 @@ Such schedulers share no terms and no rows. They only reject each other several 
 reports whether its sender is leading. The rules are in "Versions" in docs/protocol.md.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from taskd.core.events import VersionRejected

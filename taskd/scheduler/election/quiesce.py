@@ -3,8 +3,6 @@
 Requests are deferred in the meantime. They are handled when the leader continues, or retried with the next leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from enum import Enum
 

@@ -7,8 +7,6 @@ reserved for the remaining parts. `may_use_reserve` grants access to the part of
 administrators (quotas.py).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

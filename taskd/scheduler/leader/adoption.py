@@ -4,8 +4,6 @@ An orphan is an attempt that is presumed lost, although a connected worker still
 which reopens it under the same key, or stops it. Compare `disconnect.reconcile = "longest_running"` in Nomad.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from taskd.core.effects import Log

@@ -5,8 +5,6 @@ After an interrupted merge, array tasks can exist without their array. They run 
 An array is open from its start until all its tasks have finished. Its tasks are materialized (given rows) gradually.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

@@ -6,8 +6,6 @@ again, and any tasks that never got a row (because a leader or a merge was inter
 Each array's counters are in array_counts.py. Dirty counters are processed at the end of each tick.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain, takewhile
 

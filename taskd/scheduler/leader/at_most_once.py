@@ -5,8 +5,6 @@ the meantime are then still in its queue. Most tasks may run again. Those with `
 schedulers are back, but no longer than `restart_grace_s` per term, regardless of what workers report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from taskd.core.tasks.ready_queue import ReadyQueue

@@ -4,8 +4,6 @@ Otherwise a broken worker would get every retry, because it fails quickly and so
 derived from the task's record alone, so it survives a leader change.
 """
 
-from __future__ import annotations
-
 from taskd.core.tasks.retry import is_failure
 from taskd.core.tasks.spec import Attempt, Outcome
 from taskd.core.tasks.task import Task

@@ -9,8 +9,6 @@ The model is Envoy's outlier detection; see docs/decisions/0129-circuit-breakers
 memory. Times that end in `_at` are monotonic, and workers are identified by node ID.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ They are in the leader's memory, and start empty in each term. Latencies are cou
 (Masson et al., VLDB 2019), so that memory does not grow with the number of calls. Times are monotonic.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from math import ceil, log

@@ -5,8 +5,6 @@ command that it has only presumed lost. lifecycle.py makes such a task DEFERRED,
 a failure or a retry, once there is no reason to wait. Without a missing scheduler, that happens in the same commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 
 from taskd.core.tasks.task import Task

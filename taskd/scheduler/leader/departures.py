@@ -1,7 +1,5 @@
 """Tracks workers that recently stopped accepting a task type and may be back soon."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -6,8 +6,6 @@ sets from the rows of unfinished tasks, and reads which upstream tasks have fini
 An array's ID stands for its whole sweep, including retries created while a dependent is waiting.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from functools import partial

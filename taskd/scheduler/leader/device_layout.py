@@ -5,8 +5,6 @@ yet, the leader predicts the worker's choice. A wrong prediction is harmless: th
 task that waits there is recalled (prefetch.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from taskd.core.tasks.devices import DeviceLoads

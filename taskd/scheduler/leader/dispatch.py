@@ -1,7 +1,5 @@
 """Sends the tasks that placement chooses to their workers, and recalls tasks that have not started."""
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ That task stays in the queue, and nothing is reserved for it. Only when the work
 anyway does it get this one, in place of a task whose input is on another worker.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_id, array_task_index

@@ -3,8 +3,6 @@
 Such a worker offers no slots, so regular placement never considers it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from taskd.core.tasks.class_queue import ClassQueue

@@ -4,8 +4,6 @@ In this module, `capable` workers could run the task when idle, `position` is th
 `no_files_text` is the message for a worker that cannot reach the leader's file server.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections import Counter
 from collections.abc import Iterable

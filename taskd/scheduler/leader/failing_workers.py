@@ -1,7 +1,5 @@
 """Describes ejected workers (see breakers.py) for the cluster status and sweep summaries."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

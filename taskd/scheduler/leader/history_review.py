@@ -6,8 +6,6 @@ The review itself deletes nothing: an unmarked task is purged like any other, `f
 All arrays of a sweep are unmarked in one commit, so a failover cannot leave part of a sweep behind.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial

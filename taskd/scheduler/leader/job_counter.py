@@ -1,7 +1,5 @@
 """Assigns Slurm job numbers from a watermark counter that is written in the same commit as the job."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.events import NewTask

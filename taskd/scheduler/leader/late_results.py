@@ -6,8 +6,6 @@ dispatching leader's rows are missing, so the worker resends it. If all schedule
 attempt, its row was lost in a disk failure.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 

@@ -6,8 +6,6 @@ them to worker messages. Placement runs once per event loop iteration, in `end_t
 A worker's *foreign* attempts were assigned by another leader whose rows have not been merged yet.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable
 from functools import partial

@@ -5,8 +5,6 @@ task_cache.py decides which tasks are in memory and which are only on disk.
 Task times use the wall clock; connection times use the monotonic clock. An attempt is *active* until it has an outcome.
 """
 
-from __future__ import annotations
-
 from taskd.core.effects import AnnounceNode
 from taskd.core.events import NewTask
 from taskd.core.tasks import retry

@@ -3,8 +3,6 @@
 An estimate only affects placement; it is never enforced as a limit. All sizes are in bytes.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Container, Sequence

@@ -5,8 +5,6 @@ scheduler was reachable. Until then the attempt counts as rejected, so it shows 
 backoff.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import INPUTS_MISSING, NO_INPUTS, Outcome, decode_report, encode, error_info

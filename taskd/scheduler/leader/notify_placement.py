@@ -1,7 +1,5 @@
 """Places `notify` tasks. They use no slot, so a notification never waits behind long tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from taskd.core.tasks.class_queue import ClassQueue

@@ -4,8 +4,6 @@ Placement briefly waits for them. Otherwise the first to reconnect would start d
 could fail those tasks, or start new tasks that use up their limits.
 """
 
-from __future__ import annotations
-
 from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
 
 OUTAGE_SPREAD_S = 5.0  # an outage drops and restores connections within this window (a redial takes up to 4 s)

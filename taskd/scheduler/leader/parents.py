@@ -4,8 +4,6 @@ The client specifies each task's parent, and the leader cannot verify it. Deadlo
 one owner's tasks, so that a user cannot hide or fake another user's deadlock.
 """
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import RUNNING
 from taskd.core.tasks.task import Task
 from taskd.scheduler.leader.task_cache import TaskCache

@@ -31,8 +31,6 @@ have gained capacity. All other class queues are "fresh" (tasks/ready_queue.py).
 A *parked* class queue is skipped until the queue or limit that blocks it has capacity again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import heapify, heappop, heappush, heapreplace
 from math import inf

@@ -6,8 +6,6 @@ Placement checks only the first task of each scheduling class, but these rules d
 blocked task therefore moves to a side queue (tasks/ready_queue.py) to avoid head-of-line blocking.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from math import inf

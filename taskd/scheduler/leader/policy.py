@@ -7,8 +7,6 @@ A *limit* (`Blocker`) is anything that can block tasks even though workers have 
 limit, or `user_max`, the per-user maximum of a resource.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from math import inf

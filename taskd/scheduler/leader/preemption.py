@@ -6,8 +6,6 @@ The tasks preempted for a waiting task are its *victims*. Their worker gets a *p
 capacity goes to that task.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from math import ceil, inf

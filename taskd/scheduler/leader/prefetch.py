@@ -6,8 +6,6 @@ urgent tasks: a task is never prefetched behind one with lower priority, and no 
 a second. Times are UTC seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from taskd.core.tasks.spec import ASSIGNED

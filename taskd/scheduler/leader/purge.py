@@ -6,8 +6,6 @@ Most old IDs belong to retained tasks, so a normal pass reads only the IDs that 
 (`SchedulerSettings.review_wait_s`), a pass reads all IDs and the history is reviewed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from functools import partial
 from math import inf

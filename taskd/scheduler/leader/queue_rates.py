@@ -4,8 +4,6 @@ Nothing is persisted. A new leader does not know when the last task was dispatch
 Times are monotonic.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 LATENESS_S = 0.002  # A timer may be this late without lowering the rate.

@@ -4,8 +4,6 @@ Unknown work is never discarded: an attempt is left alone until its leader's row
 attempt that is not its task's active attempt is cancelled, unless adoption.py lets it continue.
 """
 
-from __future__ import annotations
-
 from taskd.core.effects import ReportForgery
 from taskd.core.tasks.arrays import is_array_task
 from taskd.core.tasks.spec import Attempt, TaskState

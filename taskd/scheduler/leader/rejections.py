@@ -10,8 +10,6 @@ A *prerequisite* is a program, directory, secret or user that a task specifies; 
 does not have one. All state is in the leader's memory. Times are monotonic unless their names end in `_utc`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec import Struct

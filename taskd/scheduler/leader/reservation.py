@@ -7,8 +7,6 @@ A reservation is *pinned* if running tasks are being preempted for its holder. I
 for a long time, its tasks become deadlock *suspects*: they may be waiting for tasks that the reservation blocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Iterable, Iterator
 
 from taskd.core.tasks.class_queue import ClassQueue, task_rank

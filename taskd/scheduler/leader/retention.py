@@ -4,8 +4,6 @@
 already existed, which gives a lower bound on the commit's age. This module writes both; disk/ages.py reads them.
 """
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import encode
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.scheduler.context import LeaderContext

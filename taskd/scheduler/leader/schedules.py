@@ -8,8 +8,6 @@ Each schedule has two watermarks (stored times that only increase): "ran" is the
 the last run that was either started or skipped.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from msgspec import Struct

@@ -4,8 +4,6 @@ These queries are read-only. They inspect class queue heads and active attempts,
 seconds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Literal, NamedTuple
 

@@ -5,8 +5,6 @@ paused worker receives single probes, with exponential backoff. rejections.py de
 in the leader's memory. Times are monotonic, and workers are identified by node ID.
 """
 
-from __future__ import annotations
-
 from msgspec import Struct
 
 from taskd.core.tasks.groups import GroupKey, task_group_key

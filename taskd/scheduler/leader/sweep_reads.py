@@ -1,7 +1,5 @@
 """Reads sweeps from disk for the leader's dependency and purge decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 

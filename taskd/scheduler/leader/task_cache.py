@@ -4,8 +4,6 @@ When many tasks are queued or scheduled, most are only on disk. They are loaded 
 client or worker refers to them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -5,8 +5,6 @@ If too many are offline, those offline the longest are removed sooner, because o
 IDs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from taskd.core import events as ev

@@ -6,8 +6,6 @@ are still being uploaded. *Concurrent* calls of an async handler each take only 
 was prefetched beyond its service's `max_concurrent`, and takes no slot until an earlier call finishes.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import accumulate

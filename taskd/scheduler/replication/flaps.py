@@ -3,8 +3,6 @@
 A peer that keeps disconnecting is reported as a problem, and a flapping scheduler waits longer before leading again.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 
 HISTORY_S = 3600.0

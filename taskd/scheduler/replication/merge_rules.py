@@ -9,8 +9,6 @@ Attempts are totally ordered, and only the last may stay active, even if it has 
 which processes are alive, so this choice is provisional; leader/adoption.py corrects it.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

@@ -8,8 +8,6 @@ so that each is compared with the result of all earlier pages. Metadata is merge
 A row is *unreplicated* if its scheduler's version vector does not cover it, e.g. after an interrupted merge.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from functools import partial

@@ -5,8 +5,6 @@ exist on no other node. If only a few rows are missing, RecentChanges has their 
 scanned. For backpressure, a page is sent only once the previous one is durable at the receiver.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

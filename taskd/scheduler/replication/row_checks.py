@@ -3,8 +3,6 @@
 A message with an invalid row is rejected as a whole, because that row would crash the next leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import isfinite
 
@@ -35,7 +33,7 @@ def _is_valid_node(row: MetadataRow) -> bool:
     """Whether a node's row can be decoded, has no owner, and is named after the node's ID."""
     try:
         node_id = int(row.name) if row.is_removal else decode_node(row.value).node_id
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return False
     return (row.owner, row.name) == ("", str(node_id))
 

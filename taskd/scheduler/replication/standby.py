@@ -8,8 +8,6 @@ then. Rows that arrive earlier are unreplicated, and the next leader requests th
 before the version vector that covers it; see disk/metadata.py.
 """
 
-from __future__ import annotations
-
 from enum import Enum
 
 from taskd.core.effects import AnnounceRows, Log, Purge, Send

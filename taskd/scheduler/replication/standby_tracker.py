@@ -6,8 +6,6 @@ While any standby is in sync, replies wait until a standby has their commit. Aft
 wait briefly for it to return. After that they stop waiting and report local durability.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum

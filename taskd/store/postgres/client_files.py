@@ -4,8 +4,6 @@ asyncpg always reads them on the event loop. They are usually in a home director
 are first read in another thread, and no connection is attempted while that read is blocked.
 """
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -4,8 +4,6 @@ A statement timeout would not work, because a commit may wait hours for a replic
 busy for a while, the primary is queried on a new connection to see whether that backend is still active.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ PostgreSQL uses a partial or expression index only if a query repeats the expres
 and generated columns on these expressions, so changing one requires a new migration.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_TASK_KINDS, KIND_OFFSET

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - the SQL interpolates only our own column names
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 This module is pure, so that the simulator can use the same logic as the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec import Struct

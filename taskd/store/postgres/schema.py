@@ -1,7 +1,5 @@
 """Creates the PostgreSQL tables, or upgrades those written by an older taskd."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

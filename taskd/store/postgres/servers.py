@@ -1,7 +1,5 @@
 """Connects to the servers of a shared database, and translates their errors."""
 
-from __future__ import annotations
-
 import re
 import socket
 from collections.abc import AsyncIterator

@@ -6,8 +6,6 @@ lost its last commits in a failover gets them back from the leader's memory (rep
 
 # ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

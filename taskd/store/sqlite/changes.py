@@ -2,8 +2,6 @@
 
 # ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
-from __future__ import annotations
-
 import apsw
 
 from taskd.core.effects import Purge

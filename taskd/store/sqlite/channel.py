@@ -1,7 +1,5 @@
 """The daemon's end of a socket to a store process. Responses arrive in request order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ SQLite uses a partial index only if a query repeats its predicate verbatim, with
 Existing databases have indexes on these expressions, so changing one requires a new migration.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from taskd.core.tasks.arrays import ARRAY_KINDS, ARRAY_TASK_KINDS, KIND_OFFSET

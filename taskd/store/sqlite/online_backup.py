@@ -4,8 +4,6 @@ VACUUM INTO copies a single snapshot; later commits proceed and are not included
 after each commit.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

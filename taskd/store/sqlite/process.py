@@ -8,8 +8,6 @@ The arguments are DATABASE WRITER COMMITS READS SEARCHES: the path, the writer t
 (schema.StoreIdentity.writer), and the file descriptors of the three sockets.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -9,8 +9,6 @@ A cursor is an ID that the caller passes as `before` or `after`. It is empty at 
 
 # ruff: noqa: S608 - the SQL interpolates only our own column names and conditions; values are always bound
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from contextlib import closing
@@ -314,12 +312,12 @@ def _lowest_id_of_page(connection: apsw.Connection, index: str, before: bytes, t
     return end or b""
 
 
-def _conditions(query: Query) -> tuple[str, str, list[apsw.SQLiteValue]]:
+def _conditions(query: Query) -> tuple[str, str, list[apsw.Binding]]:
     """Translate a query into SQL: the clause that selects the best index, further conditions, and their values."""
     conditions = ""
     if not (query.array or query.with_array_tasks):
         conditions = f"AND {IS_ARRAY if query.only_arrays else IS_NOT_ARRAY_TASK}"
-    values: list[apsw.SQLiteValue] = []
+    values: list[apsw.Binding] = []
     if query.finished_after_utc:
         conditions += " AND (finished_s = 0 OR finished_s >= ?)"
         values.append(query.finished_after_utc)
@@ -386,7 +384,7 @@ def missing_rows(
 ) -> tuple[list[TaskRow], bytes]:
     """Return one page of the tasks that a peer with `version_vector` is missing, and the next cursor."""
     end = _highest_id_of_page(connection, after, ID_UPPER_BOUND)
-    values = {
+    values: apsw.Bindings = {
         "cover": encode_version_vector(version_vector),
         "after": after,
         "until": end or ID_UPPER_BOUND,
@@ -418,7 +416,7 @@ def ids(connection: apsw.Connection, after: bytes) -> tuple[list[bytes], bytes]:
 
 def usage(connection: apsw.Connection, query: UsageQuery, after: bytes) -> UsagePage:
     """Sum the usage of one page of tasks. Also raises msgspec.DecodeError if the database is corrupt."""
-    values = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
+    values: apsw.Bindings = {"since_utc": query.since_utc, "owner": query.owner, "after": after, "limit": USAGE_TASKS}
     with closing(connection.execute(_USAGE, values)) as rows:
         return sum_usage(rows, query)
 

@@ -4,8 +4,6 @@ A user who fills a disk usually notices and frees space again. Until then, resul
 written, and a restarted scheduler has to open its database. The reserved space allows both.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -1,7 +1,5 @@
 """The SQLite database file: library version checks, format detection, creation, upgrade and opening."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import logging

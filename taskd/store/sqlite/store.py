@@ -5,8 +5,6 @@ Short reads by key run on the event loop, using a read-only connection. Commits 
 they never delay the node's internal reads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

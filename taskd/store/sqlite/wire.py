@@ -1,7 +1,5 @@
 """Messages between a store and its processes: length-prefixed msgpack, with responses in request order."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import Any, BinaryIO

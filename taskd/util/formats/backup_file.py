@@ -3,8 +3,6 @@
 Backups are not compressed, but can be piped through zstd. `tar xf` unpacks them without taskd.
 """
 
-from __future__ import annotations
-
 import hashlib
 import tarfile
 from pathlib import Path

@@ -4,8 +4,6 @@
 Python.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from itertools import chain, pairwise, product

@@ -3,8 +3,6 @@
 The dashboard implements the same rules in dashboard/ui/sweep/causes.js.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence

@@ -4,8 +4,6 @@ cronsim matches Debian's cron. taskd differs from it around daylight saving chan
 with * or / in the hour field run by elapsed time, and others run once per time of day.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 from functools import lru_cache

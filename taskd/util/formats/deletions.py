@@ -1,7 +1,5 @@
 """Human-readable explanations of why stored files were deleted."""
 
-from __future__ import annotations
-
 from taskd.util.formats.values import format_instant
 
 

@@ -3,8 +3,6 @@
 A decoder's own limit cannot be relied on: it depends on the free stack space, so it differs between machines.
 """
 
-from __future__ import annotations
-
 from itertools import accumulate
 
 _DEPTH_CHANGES = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")  # As signed bytes: one level down, one level up.

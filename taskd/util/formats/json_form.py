@@ -4,8 +4,6 @@ A value is either encoded as documented or rejected with an error that says what
 pydantic are never imported here, because a caller that has their objects has already imported them.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import os

@@ -1,7 +1,5 @@
 """Natural sort order: m2 before m10."""
 
-from __future__ import annotations
-
 import re
 
 _DIGITS_MAX = 20

@@ -1,7 +1,5 @@
 """Validates the `--notify` address, an Apprise URL. Addresses contain passwords, so errors never include them."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 from urllib.parse import unquote

@@ -5,8 +5,6 @@ identifiers, its patterns are never run, and unknown keywords are ignored. The c
 Any part of a schema that msgspec cannot express accepts all values, and the worker validates again.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -51,7 +49,7 @@ class ParamsValidator:
             if msgspec_type is not Any:
                 self._decode = msgspec.json.Decoder(msgspec_type).decode
                 self._names = builder.property_names(root)
-        except (msgspec.DecodeError, TypeError, ValueError, RecursionError):
+        except msgspec.DecodeError, TypeError, ValueError, RecursionError:
             pass  # Invalid JSON, or a union that msgspec does not support.
 
     def check(self, params: bytes) -> str | None:

@@ -5,8 +5,6 @@ an escape for the literal `{lr}`. This module is pure: the leader uses it to exp
 validate commands.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 

@@ -3,8 +3,6 @@
 `Problem` is part of the wire format: changing its fields requires a new PROTOCOL_VERSION in protocol/messages.py.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 from msgspec import Meta, Struct, structs

@@ -1,7 +1,5 @@
 """Converts the output of Python's `json` module, which may contain NaN and infinity, to standard JSON."""
 
-from __future__ import annotations
-
 import json
 import math
 

@@ -1,7 +1,5 @@
 """Parses and formats byte sizes. Unlike values.py, this needs no clock, so the core can use it."""
 
-from __future__ import annotations
-
 import re
 
 SIZE_BYTES_MAX = 1 << 50

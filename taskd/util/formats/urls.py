@@ -1,7 +1,5 @@
 """Validates database and service URLs, and redacts the credentials in them."""
 
-from __future__ import annotations
-
 import re
 
 from taskd.errors import ConfigError

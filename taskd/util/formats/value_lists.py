@@ -4,8 +4,6 @@ Values are separated by commas, except inside brackets and double quotes. A full
 treated as a range or pattern. Quotes inside it are doubled, as in CSV.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Durations are in seconds and times are Unix timestamps. All parsers raise ValueE
 accepted syntax.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
@@ -108,7 +106,7 @@ def parse_time_utc(text: str, now_utc: float, zone: tzinfo | None = UTC) -> floa
         if timestamp.tzinfo is None and zone is not None:
             timestamp = timestamp.replace(tzinfo=zone)
         seconds = timestamp.timestamp()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(
             f"{text!r} is not a valid time: use ISO 8601 such as 2026-03-01T09:00:00Z, or +1h30m, 03:00, tomorrow 09:00"
         ) from None
@@ -126,7 +124,7 @@ def parse_past_time_utc(text: str, now_utc: float) -> float:
     require_zone(text)
     try:
         return max(0.0, datetime.fromisoformat(text.strip()).timestamp())
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise ValueError(
             f"{text!r} is not a valid time: use a value such as 30d, 2026-03-01 or 2026-03-01T09:00"
         ) from None
@@ -149,7 +147,7 @@ def with_local_zone(text: str, now_utc: float) -> str:
         return text
     try:
         return datetime.fromtimestamp(parse_time_utc(text, now_utc, None), UTC).astimezone().isoformat()
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return text
 
 

@@ -1,7 +1,5 @@
 """Adapter that runs frame channels (loop.py) on the asyncio event loop."""
 
-from __future__ import annotations
-
 import asyncio
 import select
 from collections.abc import Callable

@@ -5,8 +5,6 @@ each other and only the frame size is limited, so never use this to receive from
 worker/runner/channels.py).
 """
 
-from __future__ import annotations
-
 import array
 import os
 import socket

@@ -1,7 +1,5 @@
 """The supervisor's event loop: epoll, timers, signals and streams. Kept minimal so that it can be forked."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -5,8 +5,6 @@ upgrade, the ends exchange frames consisting of a kind, a length and a payload. 
 that cannot forward data stops reading, and socket backpressure stalls the sender.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import socket
@@ -140,7 +138,7 @@ class StreamEnd:
             body = self._received.partition(b"\r\n\r\n")[2]
             try:
                 self.rejection = error_message_from_response(json.loads(body))
-            except (ValueError, LookupError, TypeError):
+            except ValueError, LookupError, TypeError:
                 self.rejection = "the file server's response is malformed"
             self.close()
 

@@ -1,16 +1,11 @@
 """Runs a call that may never return, such as a DNS lookup or a file access on a network disk."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-Result = TypeVar("Result")
 
 
-def run_in_new_thread(call: Callable[[], Result]) -> Future[Result]:
+def run_in_new_thread[Result](call: Callable[[], Result]) -> Future[Result]:
     """Start `call` in a new daemon thread. In a thread pool, a hung call would delay other work and process exit.
 
     The future cannot be cancelled, so several callers can wait for it. It fails with OSError if the thread cannot

@@ -1,7 +1,5 @@
 """Checks whether this process has file descriptors to spare."""
 
-from __future__ import annotations
-
 import os
 
 FREE_DESCRIPTORS_MIN = 16

@@ -1,20 +1,16 @@
 """Event loop setup for the daemon and the HTTP call process. Uses uvloop if it is installed."""
 
-from __future__ import annotations
-
 import asyncio
 import ipaddress
 import socket
 from collections.abc import Coroutine
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 from taskd.util.system.dedicated_thread import run_in_new_thread
 
-_Result = TypeVar("_Result")
 
-
-def run(main: Coroutine[Any, Any, _Result]) -> _Result:
+def run[Result](main: Coroutine[Any, Any, Result]) -> Result:
     """Run a coroutine on a new event loop, like `asyncio.run`."""
     with asyncio.Runner(loop_factory=_new_event_loop) as runner:
         return runner.run(main)

@@ -4,8 +4,6 @@
 COUNT. Without the variable, failpoints are no-ops.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 

@@ -3,8 +3,6 @@
 See docs/decisions/0068-health-checks-and-stall-detection.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 

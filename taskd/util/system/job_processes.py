@@ -4,8 +4,6 @@ The job's initial process and `srun` write the files. The shim reads them for `s
 process for `sbatch --signal`. Both run as the job's user. This module depends only on the standard library.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 from contextlib import suppress
@@ -61,5 +59,5 @@ def _read_pids(path: str) -> list[int]:
     try:
         with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb", buffering=0) as file:
             return [int(token) for token in (file.read(PID_FILE_BYTES_MAX) or b"").split()]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []

@@ -3,8 +3,6 @@
 Builds that target an old libc, such as conda's, have no memfd, pidfd or file seals.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import os

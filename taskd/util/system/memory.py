@@ -1,7 +1,5 @@
 """Computes how much of a machine's memory is available to tasks."""
 
-from __future__ import annotations
-
 RESERVE_BASE_BYTES = 320 << 20  # for the kernel, the system services, a scheduler and a worker
 RESERVE_BYTES_MAX = 4 << 30
 

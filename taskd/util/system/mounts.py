@@ -1,7 +1,5 @@
 """Inspects this machine's actual and expected mounts, without contacting any network file system."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -3,14 +3,12 @@
 See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from taskd.errors import DiskUnresponsive
 from taskd.util.formats.problem import Problem
@@ -18,8 +16,6 @@ from taskd.util.system.dedicated_thread import run_in_new_thread
 
 HANG_TIMEOUT_S = 15.0  # Long enough to read a few small files, even on a busy machine or if a disk has to spin up.
 IDLE_TIMEOUT_S = 1.0  # The thread lingers this long for another call, because starting a thread per call would be slow.
-
-Result = TypeVar("Result")
 
 
 class PathExecutor:
@@ -44,7 +40,7 @@ class PathExecutor:
         self._running_call: Future[Any] | None = None
         self._hanging_call: asyncio.Future[Any] | None = None  # the call that was running when a caller timed out
 
-    async def run(self, call: Callable[[], Result]) -> Result:
+    async def run[Result](self, call: Callable[[], Result]) -> Result:
         """Run `call` in the executor's thread, so that a hung disk cannot block the event loop.
 
         Raises DiskUnresponsive after HANG_TIMEOUT_S, OSError, or whatever `call` raises.
@@ -84,7 +80,7 @@ class PathExecutor:
         self._hanging_call = None
         self.on_recovered()
 
-    def _submit(self, future: Future[Result], call: Callable[[], Result]) -> None:
+    def _submit[Result](self, future: Future[Result], call: Callable[[], Result]) -> None:
         """Queue a call, and start the thread if it is not running. Raises OSError if no thread can be started."""
         with self._changed:
             if not self._has_thread:

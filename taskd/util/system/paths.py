@@ -5,8 +5,6 @@ the XDG directories; without XDG_RUNTIME_DIR, sockets go in a subdirectory of th
 home directory, so the state directory is per host.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping
@@ -217,7 +215,7 @@ def is_listening(path: str) -> bool:
         probe.settimeout(CONNECT_TIMEOUT_S)
         try:
             probe.connect(path)
-        except (BlockingIOError, TimeoutError):
+        except BlockingIOError, TimeoutError:
             return True  # The listen backlog is full: the process is busy, not dead.
         except PermissionError:
             raise

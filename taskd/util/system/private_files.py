@@ -1,7 +1,5 @@
 """Reads and writes secret files, which are owner-only and written atomically."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -4,8 +4,6 @@ Exit codes follow POSIX (Shell Command Language, 2.8.2). This module depends onl
 nothing else is available to the initial process of a Slurm job.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -1,7 +1,5 @@
 """Identifies the task that this code runs in, if any. Clients record it as the parent of the tasks they submit."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

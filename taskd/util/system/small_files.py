@@ -1,7 +1,5 @@
 """Reads small text files that may not exist, such as those in /proc and /sys."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 

@@ -1,7 +1,5 @@
 """The Unix group that grants access to the system service's socket, and the commands to join it."""
 
-from __future__ import annotations
-
 import grp
 import pwd
 import shlex

@@ -1,7 +1,5 @@
 """Reads a file whose beginning was deallocated with `linux.punch_hole_before`."""
 
-from __future__ import annotations
-
 import errno
 import os
 

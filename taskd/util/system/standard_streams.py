@@ -5,8 +5,6 @@ through, and other control characters are escaped. Pipes are filtered too, becau
 written directly to `buffer` are not filtered: use TerminalFilter for those.
 """
 
-from __future__ import annotations
-
 import codecs
 import errno
 import io

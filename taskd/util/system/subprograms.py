@@ -8,8 +8,6 @@ processes need them to avoid unpacking everything again. Tasks must not inherit 
 libraries, so they are removed from the environment at startup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """A thread pool that starts all its threads up front, so that it still works once the thread limit is reached."""
 
-from __future__ import annotations
-
 import os
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -4,14 +4,12 @@ During a hang, cached results of any age are used. Access control rarely depends
 caller's groups.
 """
 
-from __future__ import annotations
-
 import asyncio
 import grp
 import pwd
 from collections.abc import Callable, Hashable
 from time import monotonic
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from taskd.errors import UserDirectoryUnresponsive
 from taskd.util.formats.problem import Problem
@@ -25,7 +23,6 @@ LOOKUP_TIMEOUT_S = 5.0
 CONCURRENT_LOOKUPS_MAX = 32
 UNRESPONSIVE_MESSAGE = "the user directory service (for example LDAP) is not responding"
 
-Value = TypeVar("Value")
 _Query = tuple[Hashable, ...]  # a function and its arguments
 
 
@@ -72,7 +69,7 @@ class UserDirectory:
         text = f"{UNRESPONSIVE_MESSAGE}, so users who have not used taskd here recently are rejected"
         return [Problem("user_directory", text, "check that server, and try there: getent passwd; getent group")]
 
-    async def _cached_lookup(self, find: Callable[..., Value], *arguments: Hashable) -> Value:
+    async def _cached_lookup[Value](self, find: Callable[..., Value], *arguments: Hashable) -> Value:
         """Return `find(*arguments)` from the cache if it is fresh, or else by calling it in a thread.
 
         Concurrent identical queries share one thread. If the lookup hangs or fails, fall back to a stale result, if

@@ -5,8 +5,6 @@ has a directory that holds its lease and home. Only root can change a lease; dae
 connecting to their socket. See docs/decisions/0029-task-isolation.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os
@@ -39,7 +37,7 @@ class Leases:
         try:
             with open(self._lease_path(user), encoding="utf-8") as file:
                 return Lease(**json.load(file))
-        except (FileNotFoundError, ValueError, TypeError):
+        except FileNotFoundError, ValueError, TypeError:
             return None
 
     def all(self) -> dict[str, Lease]:

@@ -1,7 +1,5 @@
 """Locates and configures uv, which is installed with taskd and resolves and installs project dependencies."""
 
-from __future__ import annotations
-
 import glob
 import os
 import sys

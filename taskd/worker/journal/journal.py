@@ -5,8 +5,6 @@ grows large, it is rewritten with only the live state. That state fits in memory
 pending outcomes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

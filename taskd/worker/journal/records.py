@@ -4,8 +4,6 @@ Each record's header holds the body's length and checksum, and a checksum of the
 by too few bytes therefore indicates a torn write after a crash. Anything else is corruption.
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ A runner executes attempts of one kind (commands, handlers, functions or HTTP ca
 they finish. It makes no decisions: the core handles time limits, retries and the meaning of signals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -11,8 +11,6 @@ Handlers still share their output files and one page of memory with the worker. 
 code is the operator's.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import fcntl

@@ -7,8 +7,6 @@ running across a worker restart: the supervisor holds a recovery note with the d
 The supervisor identifies an attempt's process by `name`, which is the attempt's fencing token (`key.fence`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

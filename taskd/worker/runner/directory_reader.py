@@ -1,7 +1,5 @@
 """Uses a shim to list or pack the files in a command's directory, which the worker itself cannot read."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import socket

@@ -11,8 +11,6 @@ only within the same origin, and only if it repeats the request unchanged. The c
 module limits only the time to connect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import contextlib
@@ -432,7 +430,7 @@ def _as_json(body: bytes, response: aiohttp.ClientResponse) -> tuple[bytes, str]
             return msgspec.json.format(stripped, indent=-1), ""  # The API sends one result per line.
     try:
         text = msgspec.json.encode(stripped.decode(_charset(response)))
-    except (UnicodeError, LookupError):
+    except UnicodeError, LookupError:
         return b"", "the response was not stored because it is neither JSON nor text in UTF-8 or its declared charset"
     warning = "the response was stored as text because it is not valid JSON, or a number or its depth is too large"
     return text, warning if claims_json else ""
@@ -459,7 +457,7 @@ async def _read_error(call_text: str, response: aiohttp.ClientResponse) -> Error
     """Describe a failed response using the service's JSON error, or else its status and an excerpt of the body."""
     try:
         body = _decompress(await _read_body(response, ERROR_BYTES_MAX), response)[:ERROR_BYTES_MAX]
-    except (aiohttp.ClientError, OSError, zlib.error):
+    except aiohttp.ClientError, OSError, zlib.error:
         body = b""  # Only the status is reported.
     service_error = ReportedError()
     with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError, RecursionError):
@@ -474,7 +472,7 @@ async def _read_error(call_text: str, response: aiohttp.ClientResponse) -> Error
         return error_info("HttpStatus", message)  # A proxy's error page only repeats the status.
     try:
         excerpt = body[:EXCERPT_BYTES].decode(_charset(response), "replace").strip()
-    except (UnicodeError, LookupError):
+    except UnicodeError, LookupError:
         excerpt = body[:EXCERPT_BYTES].decode(errors="replace").strip()
     return error_info(
         service_error.type or "HttpStatus", f"{message}: {excerpt}" if excerpt else message, service_error.traceback

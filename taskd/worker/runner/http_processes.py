@@ -4,8 +4,6 @@ The kernel and local services authorize a connection by its user, so the daemon 
 Each (owner, origin) pair gets one process (http_program.py), which makes any number of concurrent calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 It reads requests from a socket, responds through a pipe, and exits when the worker closes the socket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

@@ -1,7 +1,5 @@
 """Converts a `notify` task into a command, so that it runs with the same privileges as its owner's commands."""
 
-from __future__ import annotations
-
 import os
 
 import msgspec

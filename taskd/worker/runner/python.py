@@ -5,8 +5,6 @@ never has another user's modules or secrets in memory. There is at most one proc
 python_program.py; the worker itself never unpickles anything.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

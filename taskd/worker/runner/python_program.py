@@ -534,7 +534,7 @@ def main() -> None:
             os.set_inheritable(descriptor, False)
         size = int.from_bytes(first_byte + _receive_exactly(connection, 3), "big")
         task = json.loads(_receive_exactly(connection, size))
-        reply = process.run_task(task, ReceivedFiles(dict(zip(task["files"], descriptors))))  # noqa: B905  # Python 3.9
+        reply = process.run_task(task, ReceivedFiles(dict(zip(task["files"], descriptors))))
         for descriptor in descriptors:
             os.close(descriptor)
         for stream in (sys.stdout, sys.stderr):

@@ -1,7 +1,5 @@
 """Dispatches each attempt to the runner for its task type."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
 

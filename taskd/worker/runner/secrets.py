@@ -10,8 +10,6 @@ Without an access file, no task gets the secret. A task carries only the name, s
 record, the database or a message between nodes. The worker substitutes the value when the attempt starts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat
@@ -109,7 +107,7 @@ def _check_access(directory_fd: int, name: str, spec: TaskSpec) -> None:
         raise SecretRefused(f"no user may use the secret {name!r}: {advice}")
     try:
         access = msgspec.toml.decode(raw, type=_Access)
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         problem = 'must contain users = ["…"], may contain types = ["…"] and origin = "scheduler", and nothing else'
         raise SecretRefused(f"the secret {name!r} cannot be used: {name}{ACCESS_SUFFIX} {problem}") from None
     if spec.owner not in access.users and WILDCARD not in access.users:

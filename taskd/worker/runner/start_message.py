@@ -1,7 +1,5 @@
 """Builds the supervisor's StartProcess message from a task spec, for both commands and Python functions."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from taskd.core.tasks.spec import MILLI_PER_UNIT, NOTIFY, TaskSpec

@@ -5,8 +5,6 @@ that only one side can take: the supervisor to start the process, or the worker 
 (worker/supervisor/start_ticket.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

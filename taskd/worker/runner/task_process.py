@@ -3,8 +3,6 @@
 Its runner decides when to start, reuse or stop it.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Callable, Sequence

@@ -5,8 +5,6 @@ directory. Task directories therefore live next to it, at a path that is the sam
 machine could share that directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from pathlib import Path

@@ -4,8 +4,6 @@ The leader's circuit breaker makes the actual decision, but it reacts a few mill
 fail hundreds of prefetched calls in that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Container
 
 from taskd.core.tasks.groups import FAILURE_THRESHOLD, GroupKey, task_group_key

@@ -4,8 +4,6 @@ This single check covers all phases and task types. It is agnostic to causes: ru
 counter (docs/decisions/0068-health-checks-and-stall-detection.md).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Collection
 

@@ -4,8 +4,6 @@ A phase is work that the worker does for an attempt while the task's code is not
 (setup) or uploading results (delivery).
 """
 
-from __future__ import annotations
-
 import math
 
 from msgspec import Struct

@@ -5,8 +5,6 @@ meantime. The start of an attempt that finishes within the same batch is omitted
 time. Journal writes are never delayed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from taskd.core.batches import batches

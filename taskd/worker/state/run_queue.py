@@ -7,8 +7,6 @@ The run queue also enforces each service's `max_concurrent`, so the limit holds 
 calls.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Container, Iterator
 from math import ceil

@@ -7,8 +7,6 @@ Requeuing an attempt means finishing it unstarted, so that the leader places the
 whose command has exited but whose result files are still being uploaded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 from typing import Any

@@ -11,8 +11,6 @@ A stable data path (view) is a directory of hard links to cached data, at a path
 task.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import os

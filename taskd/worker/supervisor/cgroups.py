@@ -15,8 +15,6 @@ The first process joins the attempt's cgroup before it execs the command, and th
 outside would race with the command's first children.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -237,5 +235,5 @@ def _read_counters(path: Path) -> dict[str, int]:
     """Parse a file of `name number` lines. Return {} if it cannot be read."""
     try:
         return {name: int(value) for name, value in (line.split() for line in path.read_text().splitlines())}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}

@@ -4,8 +4,6 @@ The supervisor and every shim are child subreapers, so a task's processes are re
 shim dies. Any child that the supervisor did not fork is such an orphan, and is killed.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

@@ -4,8 +4,6 @@ The shim packs and uploads the files, and may block while doing so. The supervis
 killing the shim, and reports the command's outcome on its behalf.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome, error_info

@@ -5,8 +5,6 @@ not always the cause. A task is stopped only if its directory consumed most of t
 the victim of an earlier writer, so its files are retained.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ Builds a problem that lists the largest task directories, and reserves enough sp
 `taskd exec`. `DiskSpaceMonitor` decides whether there is pressure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

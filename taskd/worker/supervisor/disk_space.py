@@ -7,8 +7,6 @@ task is starved if it fails because pending uploads or evictable files took the 
 The worker decides what to delete (daemon/worker/evictor.py). See docs/decisions/0113-retention-and-eviction.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import math

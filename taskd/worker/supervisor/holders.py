@@ -4,8 +4,6 @@ All attempts of such a task share one directory, which belongs to the holder alo
 therefore find nothing for an earlier attempt, unless restoring a snapshot displaced its directory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -4,8 +4,6 @@ Only root can measure or empty these homes. What to delete is left to an adminis
 that took a day to download.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

@@ -4,8 +4,6 @@ The checks actually use each resource, so they detect every kind of limit. The w
 them with their own privileges and limits. `margin` multiplies the amount that must be free.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

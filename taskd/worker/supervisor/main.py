@@ -4,8 +4,6 @@ As a service, it gets a listening socket from the service manager and runs as ro
 a supervisor in a separate session, so that Ctrl-C in a terminal reaches only the worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os
@@ -154,7 +152,7 @@ class SupervisorServer:
         """Accept a connection from a worker daemon, unless its user is not allowed to start tasks."""
         try:
             connection, _ = self._listener.accept()
-        except (BlockingIOError, ConnectionError):
+        except BlockingIOError, ConnectionError:
             return  # The peer has already disconnected.
         except OSError:  # Too many open files. Back off to avoid a busy loop.
             self._loop.unwatch(self._listener.fileno())

@@ -8,9 +8,7 @@ along with PROTOCOL. All other messages may only be extended by appending fields
 unknown fields and messages.
 """
 
-from __future__ import annotations
-
-from typing import Literal, TypeVar, get_args
+from typing import Literal, get_args
 
 import msgspec
 from msgspec import Struct
@@ -26,8 +24,6 @@ from taskd.util.formats.problem import Problem
 PROTOCOL = 21
 LISTING_S_MAX = 30.0  # see ListStored
 UMASK_DEFAULT = 0o022
-
-MessageT = TypeVar("MessageT")
 
 
 class SupervisorValue(Struct, array_like=True, frozen=True, gc=False):
@@ -519,7 +515,7 @@ FROM_SUPERVISOR: msgspec.msgpack.Decoder[FromSupervisor] = msgspec.msgpack.Decod
 _TAGS = {message_type.__struct_config__.tag for message_type in get_args(FromWorker | FromSupervisor)}
 
 
-def decode(decoder: msgspec.msgpack.Decoder[MessageT], frame: bytes) -> MessageT | None:
+def decode[MessageT](decoder: msgspec.msgpack.Decoder[MessageT], frame: bytes) -> MessageT | None:
     """Decode a frame, or return None for an unknown message from a newer version. Raises msgspec.DecodeError."""
     try:
         return decoder.decode(frame)

@@ -1,7 +1,5 @@
 """Gives each owner's tasks a dedicated system user from the pool (user_pool.py)."""
 
-from __future__ import annotations
-
 import contextlib
 import pwd
 

@@ -3,8 +3,6 @@
 Everything in /proc is read as bytes, because tasks control the names of their processes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

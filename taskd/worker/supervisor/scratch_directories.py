@@ -5,8 +5,6 @@ supervisor never opens a file in one: shims and helpers read, measure and empty 
 docs/decisions/0113-retention-and-eviction.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import math
@@ -395,7 +393,7 @@ class ScratchDirectories:
     def _read_index(self) -> _Index:
         try:
             return msgspec.msgpack.decode(self._index_path.read_bytes(), type=_Index)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return _Index()
 
     def _directory_path(self, name: str) -> str:

@@ -4,8 +4,6 @@ The shim announces each step and may then block, so the supervisor measures prog
 usage. The worker decides what to do about a stall (worker/state/idle_time.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import resource
 from collections.abc import Callable

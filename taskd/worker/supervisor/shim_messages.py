@@ -1,7 +1,5 @@
 """The messages between the supervisor and its shims. A shim is a fork of the supervisor, so versions always match."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

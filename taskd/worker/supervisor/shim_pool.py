@@ -4,8 +4,6 @@ Idle shims are kept for a few seconds, because a fork costs as much as five shor
 serve only one owner.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import time

@@ -4,8 +4,6 @@ Only one side can acquire it. The supervisor acquires it before starting the pro
 request. A request stuck in the socket of a frozen supervisor can therefore be withdrawn reliably.
 """
 
-from __future__ import annotations
-
 import os
 
 

@@ -6,8 +6,6 @@ A process goes through setup (the shim prepares files and packages), the command
 the results). A shim is overdue if it has not reported an outcome in time after a kill or timeout.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

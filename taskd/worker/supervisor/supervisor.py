@@ -4,8 +4,6 @@ Its list of attempts is the authoritative record of what runs on this machine. A
 until a worker has journaled it. The worker and its leader decide what happens next.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import time

@@ -3,8 +3,6 @@
 A helper process does the lookup, because an unresponsive directory server would block the supervisor.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable

@@ -4,8 +4,6 @@ The supervisor itself never switches users, because any task of that user could 
 process loses its capabilities in the switch, and `no_new_privs` prevents it from gaining any.
 """
 
-from __future__ import annotations
-
 import errno
 import grp
 import os
@@ -116,7 +114,7 @@ def _look_up(name: str) -> TaskIdentity:
     """Return the user with exactly this name. Raises ValueError if there is none, or it is root or in root's group."""
     try:
         account = pwd.getpwnam(name)
-    except (KeyError, ValueError):  # ValueError: the name contains a NUL.
+    except KeyError, ValueError:  # ValueError: the name contains a NUL.
         account = None
     if account is None or account.pw_name != name:  # Some directory services match "ALICE" to "alice".
         raise ValueError("user not found on this machine")

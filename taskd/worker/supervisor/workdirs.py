@@ -4,8 +4,6 @@ A shim empties its own directory; if it cannot, a helper process does. Both have
 task's tree can contain symlinks to anywhere and can change during removal.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

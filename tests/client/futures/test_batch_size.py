@@ -1,7 +1,5 @@
 """Adaptive batch sizing for `map`."""
 
-from __future__ import annotations
-
 import heapq
 
 from taskd.client.futures.batch_size import BatchSizer

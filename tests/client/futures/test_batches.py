@@ -1,7 +1,5 @@
 """Batching of calls into tasks, and cancellation of batched calls."""
 
-from __future__ import annotations
-
 import pickle
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Every batch completes however the daemon responds, and runs twice only if that is allowed."""
 
-from __future__ import annotations
-
 import json
 import pickle
 from collections.abc import Iterator

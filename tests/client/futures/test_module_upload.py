@@ -1,7 +1,5 @@
 """Selection of the modules that are uploaded to workers."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import os

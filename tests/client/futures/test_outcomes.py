@@ -1,7 +1,5 @@
 """Client-side decoding of call outcomes."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from concurrent.futures.process import BrokenProcessPool

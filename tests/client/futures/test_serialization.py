@@ -1,7 +1,5 @@
 """Unpickling calls on a worker that is missing some of the client's modules."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 from io import BytesIO

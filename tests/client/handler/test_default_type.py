@@ -1,7 +1,5 @@
 """A handler's default task type must match what the worker advertises, however the client program is started."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

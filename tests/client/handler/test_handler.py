@@ -1,7 +1,5 @@
 """Handler declaration: type hints and defaults, validation, and modules that fail to load."""
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Parameters and results either round-trip unchanged (results in their JSON form) or are rejected."""
 
-from __future__ import annotations
-
 import collections
 import dataclasses
 import enum

@@ -1,7 +1,5 @@
 """`function.submit`, `@task` options, and the task recorder for application tests."""
 
-from __future__ import annotations
-
 import pickle
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The shared cluster on which this directory's cases follow the advice in taskd's messages."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

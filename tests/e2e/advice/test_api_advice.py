@@ -1,7 +1,5 @@
 """Tests the advice that programs get from the client, the Executor, handlers and the HTTP API."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

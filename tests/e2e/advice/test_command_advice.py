@@ -1,7 +1,5 @@
 """Tests the advice from the commands that submit and inspect tasks by following it in a shell."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.advice import Bash, Case, assert_advice_fixes

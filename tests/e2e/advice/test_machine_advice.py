@@ -1,7 +1,5 @@
 """Tests advice about keys, settings, state and daemons. Each case gets its own, so it may corrupt them."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests the commands suggested at the end of a notification by running them in a shell."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.advice import Bash, Case, advice_in

@@ -4,8 +4,6 @@ lab1 to lab3 form a cluster that runs the system service, with anna as its admin
 for anna, and no daemon.
 """
 
-from __future__ import annotations
-
 import time
 
 from tests.install.deploy.reader import GUIDES, GuideScenario

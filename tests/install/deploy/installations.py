@@ -4,8 +4,6 @@ Invariant: after every step, either an ordinary user's `taskd run -- true` works
 anna administers lab1, and bert is her colleague. lab2 is the target of `node add`.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shutil

@@ -3,8 +3,6 @@
 The user anna works on lab1 and logs in to the others with an SSH key.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import shutil

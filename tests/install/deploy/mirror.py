@@ -3,8 +3,6 @@
 uv's Python builds are on GitHub, which the tests cannot reach. Those from conda-forge are relocatable too.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

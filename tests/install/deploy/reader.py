@@ -1,7 +1,5 @@
 """Simulates a reader who types the commands of a how-to guide into terminals on booted machines."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex
@@ -9,7 +7,6 @@ import signal
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeVar
 
 from tests.e2e.terminal import Step, Terminal, screen_matches, steps_of, with_replacements
 from tests.install.deploy.lab import Lab, as_anna
@@ -18,8 +15,6 @@ from tests.support.machine import COMMAND_TIMEOUT_S
 GUIDES = Path(__file__).parents[3] / "docs" / "how-to"
 _PROMPT = re.compile(r"\[exit code (\d+)\]\n*$")
 _KEY = re.compile(r"^taskd-\S{40,}$", re.MULTILINE)
-
-Value = TypeVar("Value")
 
 
 @dataclass(frozen=True)
@@ -121,7 +116,7 @@ class Reader:
         return terminal
 
 
-def _lookup_by_prefix(step: Step, table: Mapping[str, Value]) -> Value | None:
+def _lookup_by_prefix[Value](step: Step, table: Mapping[str, Value]) -> Value | None:
     return next((value for prefix, value in table.items() if step.command.startswith(prefix)), None)
 
 

@@ -1,7 +1,5 @@
 """Runs docs/how-to/deploy-an-application.md on booted machines. The tests share one lab and run in order."""
 
-from __future__ import annotations
-
 import json
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The bundle for another CPU architecture. No worker can run under qemu-user, which does not support subreapers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -3,8 +3,6 @@
 lab2 is like lab1. lab3 has a newer Python, lab4 has none, and lab5 has an older C library, Python and systemd.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Runs the commands of the how-to guides on booted machines, and checks their output against the pages."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`taskd install` on booted machines, from every distribution format and in random order. Requires `make binary`."""
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -1,7 +1,5 @@
 """The lifecycle of a cluster managed from a single machine. The tests share one lab and run in order."""
 
-from __future__ import annotations
-
 import base64
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The first machine has the Debian package, and installs its program on the others. Requires `make binary`."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 lab1 and lab2 have a scheduler and a worker, and lab3 has only a worker.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

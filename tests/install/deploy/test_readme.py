@@ -4,8 +4,6 @@ lab1 is the reader's machine, and `taskd node add` installs lab2 and lab3. Later
 mDNS, for which it has uv and a clone like lab1. The package index is a local mirror.
 """
 
-from __future__ import annotations
-
 import platform
 import re
 import shlex

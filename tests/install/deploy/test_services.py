@@ -4,8 +4,6 @@ lab1 and lab2 have a scheduler and a worker, so their taskd.sock points to the s
 Each service logs the task ID at the start of a call, and blocks its calls while its file `hold` exists.
 """
 
-from __future__ import annotations
-
 import json
 import shlex
 import threading

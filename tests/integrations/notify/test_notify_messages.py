@@ -1,7 +1,5 @@
 """The --notify address, its client setting, and the text of notifications."""
 
-from __future__ import annotations
-
 import time
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, HTTPServer

@@ -1,7 +1,5 @@
 """Filters select jobs by the values that the columns show."""
 
-from __future__ import annotations
-
 from taskd.integrations.slurm import columns
 from taskd.integrations.slurm.jobs import Job, JobFilter
 

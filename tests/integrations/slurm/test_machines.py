@@ -1,7 +1,5 @@
 """Workers presented as Slurm nodes."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.integrations.slurm.machines import _to_slurm_node

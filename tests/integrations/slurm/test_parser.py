@@ -1,7 +1,5 @@
 """Argument parsing of the Slurm commands."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 import pytest

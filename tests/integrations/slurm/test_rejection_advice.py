@@ -1,7 +1,5 @@
 """Following the advice in an sbatch rejection yields valid options and the intended job."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.errors import InvalidRequest

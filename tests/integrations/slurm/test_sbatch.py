@@ -1,7 +1,5 @@
 """How sbatch translates a job script and its options into a task."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Mapping

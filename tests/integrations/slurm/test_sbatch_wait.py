@@ -1,7 +1,5 @@
 """`sbatch --wait` returns when its job finishes, not when a single wait request does."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Job state names in filters."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.errors import InvalidRequest

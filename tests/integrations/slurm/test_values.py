@@ -1,7 +1,5 @@
 """Parsing of Slurm option values."""
 
-from __future__ import annotations
-
 import time
 from itertools import product
 

@@ -1,7 +1,5 @@
 """Slurm's input environment variables behave like the corresponding options."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

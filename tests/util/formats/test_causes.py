@@ -1,7 +1,5 @@
 """Failures are grouped by their cause, and the time left is estimated only from enough successes."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.api.time_left import estimate_s

@@ -1,7 +1,5 @@
 """Cron patterns across daylight saving time transitions."""
 
-from __future__ import annotations
-
 from datetime import datetime
 from zoneinfo import ZoneInfo
 

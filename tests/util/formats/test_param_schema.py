@@ -1,7 +1,5 @@
 """Validating params against an untrusted schema from another machine is safe and agrees with the worker."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any, Literal

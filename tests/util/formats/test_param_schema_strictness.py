@@ -1,7 +1,5 @@
 """Param validation is as strict as the schema allows, never stricter than the handler, and safe."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime
 import decimal

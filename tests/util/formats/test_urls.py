@@ -1,7 +1,5 @@
 """Stripping credentials from URLs in the variables of a conda environment."""
 
-from __future__ import annotations
-
 import pytest
 
 from taskd.util.formats.urls import strip_url_credentials

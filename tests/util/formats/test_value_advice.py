@@ -1,7 +1,5 @@
 """Applying the fix suggested by an invalid-value error yields the intended value."""
 
-from __future__ import annotations
-
 import json
 import os
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Which processes count as hung."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

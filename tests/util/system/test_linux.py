@@ -1,7 +1,5 @@
 """System calls that taskd wraps itself, because some Python builds do not provide them."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

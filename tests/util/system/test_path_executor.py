@@ -1,7 +1,5 @@
 """File system calls on a hung disk."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 

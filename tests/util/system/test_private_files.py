@@ -1,7 +1,5 @@
 """Files with secrets, and locks that other users cannot hold."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import stat

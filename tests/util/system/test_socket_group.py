@@ -1,7 +1,5 @@
 """When access to the service socket is denied, the error suggests the command that fixes it."""
 
-from __future__ import annotations
-
 import grp
 import pwd
 

@@ -1,7 +1,5 @@
 """The daemon's thread pool on a machine that has reached its process limit."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """User and group lookups while the directory service hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import pwd

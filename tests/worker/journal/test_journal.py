@@ -1,7 +1,5 @@
 """The worker's journal: what survives a crash, a torn or corrupt file, a failing disk, and compaction."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

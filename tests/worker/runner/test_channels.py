@@ -1,7 +1,5 @@
 """A worker's channels to its processes, when a process does not read or a send fails."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Commands as real processes, run as the current user and as another: their environment and reported outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Handlers running as another user, with a temporary directory private to that user."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import signal

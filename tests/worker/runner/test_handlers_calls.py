@@ -1,7 +1,5 @@
 """Handlers in real processes: a call's environment and its reported outcome."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

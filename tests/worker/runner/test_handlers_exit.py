@@ -1,7 +1,5 @@
 """After SystemExit, a handler process accepts no new calls, and exits once its running calls finish."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Handler pool under load: ordering, head-of-line blocking and process recycling."""
 
-from __future__ import annotations
-
 import math
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An unresponsive handler process is replaced; one that is busy with a long call is not."""
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import AsyncIterator

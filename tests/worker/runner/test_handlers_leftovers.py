@@ -1,7 +1,5 @@
 """A call's leftovers are cleaned up, module-level helpers survive, and per-call memory limits apply."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path

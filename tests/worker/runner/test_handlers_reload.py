@@ -1,7 +1,5 @@
 """The result of a reload does not depend on the order in which handler processes become ready."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

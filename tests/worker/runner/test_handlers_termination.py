@@ -1,7 +1,5 @@
 """Handlers that crash, hang or are terminated: which calls fail, and that the pool recovers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """HTTP calls against a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gzip

@@ -1,7 +1,5 @@
 """Task output: live and later reads, size limits and retention."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

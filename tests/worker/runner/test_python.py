@@ -1,7 +1,5 @@
 """Client functions in reusable Python processes: process sharing and call outcomes."""
 
-from __future__ import annotations
-
 import ast
 import os
 import pickle

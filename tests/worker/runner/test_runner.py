@@ -1,7 +1,5 @@
 """The top-level runner, which dispatches each task type to its runner."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import uuid

@@ -1,7 +1,5 @@
 """Secrets: access control, validation and injection into tasks."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

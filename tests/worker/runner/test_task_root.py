@@ -1,7 +1,5 @@
 """Rootless workers run tasks at the same path, unless their machines share a home directory."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A worker's run queue: which attempts can start alongside the running ones."""
 
-from __future__ import annotations
-
 from taskd.core.tasks.spec import TaskSpec
 from taskd.protocol import messages as msg
 from taskd.worker.state.run_queue import RunQueue

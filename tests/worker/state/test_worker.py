@@ -1,7 +1,5 @@
 """The worker state machine in isolation, observed through its effects."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

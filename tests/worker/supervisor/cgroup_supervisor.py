@@ -1,7 +1,5 @@
 """A fake cgroup tree made of regular files, and a supervisor that uses it."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Terminating attempts, and cleaning up every process that they started."""
 
-from __future__ import annotations
-
 import os
 import signal
 from pathlib import Path

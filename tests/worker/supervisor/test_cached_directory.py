@@ -1,7 +1,5 @@
 """Shims share cache directories, and must detect one that a crash left partly filled."""
 
-from __future__ import annotations
-
 import shutil
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Cgroup handling, tested against a fake cgroup tree of regular files."""
 
-from __future__ import annotations
-
 import errno
 import os
 import shutil

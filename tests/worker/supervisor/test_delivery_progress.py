@@ -1,7 +1,5 @@
 """Which shim reports count as result upload progress."""
 
-from __future__ import annotations
-
 import os
 
 from taskd.core.tasks.spec import Outcome, Report

@@ -1,7 +1,5 @@
 """Distinguishing directories that are missing because of an absent mount from likely typos."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Which task the disk guard picks to kill for filling the disk. Integration tests cover the kill itself."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Disk pressure detection, and how much space the supervisor requests after a task fails on a full disk."""
 
-from __future__ import annotations
-
 from unittest.mock import Mock
 
 import pytest

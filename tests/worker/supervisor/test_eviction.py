@@ -1,7 +1,5 @@
 """How directories are measured, and what the supervisor lists and removes for an eviction."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A pool user's lease can end after the user is chosen but before its process starts."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

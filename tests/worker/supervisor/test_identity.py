@@ -1,7 +1,5 @@
 """Task users: never root, and the submitter only if both the root-owned unit and the user database allow it."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

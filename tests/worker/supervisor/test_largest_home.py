@@ -1,7 +1,5 @@
 """On low disk space, a status problem identifies the largest home directory and explains how to empty it."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """Peak memory measurement without cgroups. tests/guest covers cgroups and the OOM killer."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Each (owner, origin) pair leases one pool user. tests/install/test_booted.py covers real users."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """Each snapshot is a point-in-time image of a running program's files, and the program does not notice being paused."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import shutil

@@ -1,7 +1,5 @@
 """A forwarded port never connects to another user's process."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Finding descendants, with and without the kernel's `children` lists in /proc."""
 
-from __future__ import annotations
-
 import os
 import select
 import signal

@@ -1,7 +1,5 @@
 """A shim stages a command's input files and uploads its results, tested against a fake file server."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import re

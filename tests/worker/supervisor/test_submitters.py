@@ -1,7 +1,5 @@
 """Commands that run as the users who submitted them, in their submit directories."""
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Tasks outlive their worker, but not their shim or supervisor. If either dies, the attempt still finishes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

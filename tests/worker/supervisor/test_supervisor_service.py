@@ -1,7 +1,5 @@
 """The supervisor as a system service: which workers it accepts, and its tolerance of malformed input."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """After an upgrade, an old supervisor serves a newer worker; if the protocol changed, it only finishes its tasks."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from itertools import chain, repeat

@@ -1,7 +1,5 @@
 """Root never resolves a path that a task or its submitter controls, because symlinks could redirect it anywhere."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A program that saves its state on SIGTERM can do so under any wrapper."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

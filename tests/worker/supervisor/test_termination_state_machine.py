@@ -1,7 +1,5 @@
 """The state machine that terminates an attempt."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable

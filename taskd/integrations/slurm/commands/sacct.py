@@ -1,7 +1,5 @@
 """sacct: lists jobs, including finished ones."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

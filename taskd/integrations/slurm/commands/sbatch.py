@@ -1,7 +1,5 @@
 """sbatch: submits a job script."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

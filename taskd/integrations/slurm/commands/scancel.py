@@ -1,7 +1,5 @@
 """scancel: cancels jobs, or sends them a signal."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

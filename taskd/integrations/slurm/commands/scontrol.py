@@ -1,7 +1,5 @@
 """scontrol: shows jobs, nodes and host lists, and requeues jobs."""
 
-from __future__ import annotations
-
 import os
 import signal
 import time

@@ -1,7 +1,5 @@
 """sinfo: lists partitions and nodes. Each function that takes a NodeGroup formats one column."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """squeue: lists pending and running jobs."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

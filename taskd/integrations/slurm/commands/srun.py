@@ -1,7 +1,5 @@
 """srun: runs a step inside a job. Outside a job, submits a job for the step and prints its output."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 

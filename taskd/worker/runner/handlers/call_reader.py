@@ -3,8 +3,6 @@
 A call reads such a file through /proc, so its path is not a secret: only this process's user can open it.
 """
 
-from __future__ import annotations
-
 import array
 import errno
 import os

@@ -4,8 +4,6 @@ Whatever a handler raises or returns affects only its own attempt. A simple call
 modules are imported lazily.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Coroutine

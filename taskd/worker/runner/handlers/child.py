@@ -4,8 +4,6 @@ A process's calls are numbered from 1. A call is outstanding from when it is sen
 page is memory shared with the process; `page.last_started` is the number of the most recently started call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

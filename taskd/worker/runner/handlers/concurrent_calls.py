@@ -6,8 +6,6 @@ so all of its calls are lost and the leader runs each of them in isolation from 
 A process has a capacity of SLOT_PARTS parts. A call to a handler with concurrency N uses 1/N of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

@@ -4,8 +4,6 @@ The pool sends only as many calls as may run concurrently, so each call starts i
 stdout and stderr, so calls have no separate output: the pool forwards all of it to the worker's log (worker_log.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

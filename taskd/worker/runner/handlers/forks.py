@@ -1,7 +1,5 @@
 """Exits the children that a handler forks, so that none continues as a second handler process."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

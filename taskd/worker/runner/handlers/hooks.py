@@ -1,7 +1,5 @@
 """Wrappers around each handler call: `@around_calls` hooks and Django connection management."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

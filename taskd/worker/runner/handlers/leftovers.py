@@ -3,8 +3,6 @@
 If any of them must be stopped, the handler process is replaced. Otherwise a module could keep using a dead helper.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

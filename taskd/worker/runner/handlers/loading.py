@@ -1,7 +1,5 @@
 """Handler process startup: loads the application's modules and describes their handlers."""
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import os

@@ -10,8 +10,6 @@ Done. The *notices* pipe carries everything else. Unsent results are kept in sha
 A process's calls are numbered from 1 and start in that order.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec import Struct
 

@@ -1,7 +1,5 @@
 """Converts a handler's return value or exception into its attempt's report."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterator
 from typing import Any

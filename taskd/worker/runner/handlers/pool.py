@@ -22,8 +22,6 @@ Requeuing a call finishes its attempt as PREEMPTED before it starts, which uses 
 that the worker advertises to the leader. child.py explains `outstanding` and `page`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal
@@ -294,7 +292,7 @@ class HandlerPool:
 
     async def stream_output(
         self, task_id: bytes, attempt: int, stream: Stream, offset: int, *, follow: bool
-    ) -> AsyncGenerator[tuple[int, bytes], None]:
+    ) -> AsyncGenerator[tuple[int, bytes]]:
         """Stream a running call's output in the same form as `Output.stream`. Yields nothing for other attempts."""
         read = self._find_output(task_id, attempt, stream) or self._concurrent.find_output(task_id, attempt)
         if read is None:

@@ -1,7 +1,5 @@
 """The handler process's side of its connections to the pool: see messages.py."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

@@ -8,8 +8,6 @@ Results are sent when no calls remain, FLUSH_INTERVAL_S after the previous batch
 known to be short, and otherwise by the watcher. Until then they are safe in the shared page (shared_memory.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import faulthandler
 import logging

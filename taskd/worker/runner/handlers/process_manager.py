@@ -4,8 +4,6 @@ The loader is the first process to import the modules, and discovers which handl
 loading, such as importing one module.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -7,8 +7,6 @@ call was running. The cost per call is one copy and a few stores.
 Only the process writes. The pool reads the results only after the process has died.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 
@@ -132,5 +130,5 @@ class SharedPage:
         """Return the results that the process had not sent when it died, or an empty list if it corrupted them."""
         try:
             return decode_done(self.frame()[HEADER_BYTES:]) if self.has_results else []
-        except (msgspec.DecodeError, OverflowError, ValueError):
+        except msgspec.DecodeError, OverflowError, ValueError:
             return []

@@ -3,8 +3,6 @@
 The streams are never restored: dropping a replacement would close the descriptor or buffer that it shares.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import sys

@@ -1,7 +1,5 @@
 """Routes `logging` records to the running task's output and to the worker's log."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

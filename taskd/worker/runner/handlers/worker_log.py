@@ -1,7 +1,5 @@
 """Writes handler log records and the output of shared processes to the worker's log, with rate limiting."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

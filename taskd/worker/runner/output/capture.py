@@ -4,8 +4,6 @@ The worker creates two files per attempt, and the shim appends to them (worker/s
 continues while the worker restarts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -4,8 +4,6 @@ Each call owns a byte range of these files, so nothing is copied during the call
 code and child processes, and the final output of a process that crashes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os
@@ -88,7 +86,7 @@ def _size_and_tail(descriptor: int, start: int, bytes_max: int) -> tuple[int, by
             start = 0
         tail_start = max(start, size - bytes_max)
         return size - start, os.pread(descriptor, size - tail_start, tail_start)
-    except (OSError, OverflowError):  # The task process controls both the offset and the file size.
+    except OSError, OverflowError:  # The task process controls both the offset and the file size.
         return 0, b""
 
 

@@ -4,8 +4,6 @@ Output goes to capture files while a command runs (capture.py) and is archived a
 reads both from any offset, optionally following a running attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os
@@ -95,7 +93,7 @@ class Output:
 
     async def stream(
         self, task_id: bytes, attempt_number: int, stream: Stream, offset: int = 0, follow: bool = False
-    ) -> AsyncGenerator[tuple[int, bytes], None]:
+    ) -> AsyncGenerator[tuple[int, bytes]]:
         """Yield the output from `offset` as (offset, chunk) pairs of up to 64 KiB, skipping dropped ranges.
 
         A negative `offset` is relative to the current end. The first pair has an empty chunk and the resolved absolute

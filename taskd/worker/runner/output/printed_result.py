@@ -1,7 +1,5 @@
 """Parses a JSON object on the last line of stdout as the result of an `--each` task that writes no result file."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Report
@@ -24,7 +22,7 @@ def parse_printed_result(stdout_tail: bytes) -> bytes:
         return b""
     try:
         return to_standard_json(line)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return b""
 
 

@@ -4,8 +4,6 @@ Short outputs are stored in full in the attempt's report. A file's mtime is the 
 next to the directory records each file's owner and how long its command ran.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Checks the GPUs as the task user, in a helper process because any driver call can hang."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import resource

@@ -1,7 +1,5 @@
 """Creates GPU device files, finds the groups they require, and checks that they can be opened."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import grp

@@ -3,8 +3,6 @@
 The supervisor does this itself, because /proc may hide other users' processes from its helper.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Detects the GPUs that the kernel lists, and their device files. Never waits for a GPU, so it cannot hang."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from pathlib import Path

@@ -3,8 +3,6 @@
 Exit statuses are those of nvidia-smi(1), and error strings are those of NVML.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -3,8 +3,6 @@
 See docs/decisions/0117-staged-sigterm.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import cache
 from pathlib import PurePath

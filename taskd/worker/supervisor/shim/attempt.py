@@ -10,8 +10,6 @@ exec session runs in an earlier attempt's directory. The snapshotter uploads sna
 from which a later attempt can continue.
 """
 
-from __future__ import annotations
-
 import os
 import time
 import traceback

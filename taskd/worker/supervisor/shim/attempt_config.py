@@ -1,7 +1,5 @@
 """The attempt configuration shared by all components of a shim."""
 
-from __future__ import annotations
-
 from taskd.files.staging import FileTransfer
 from taskd.worker.supervisor import messages as msg
 from taskd.worker.supervisor import shim_messages as shim_msg

@@ -1,7 +1,5 @@
 """An attempt's user-visible output: streams, metrics and warnings."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable, Sequence
 

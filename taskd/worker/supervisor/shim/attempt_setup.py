@@ -1,7 +1,5 @@
 """The first phase of an attempt: its directories, pipes, standard input and files."""
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

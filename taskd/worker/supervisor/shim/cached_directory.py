@@ -4,8 +4,6 @@ A directory is filled in place, because virtual environments cannot be moved. Th
 a completion marker last. A directory without the marker was interrupted, and the next shim fills it again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import glob

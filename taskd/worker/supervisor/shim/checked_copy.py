@@ -5,8 +5,6 @@ sizes, modes and mtimes. Data that differs is rebuilt in a new directory; runnin
 and keep using it. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import glob

@@ -1,7 +1,5 @@
 """Starts a task's first process from the shim, the way a shell would."""
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import mmap
@@ -57,7 +55,7 @@ def require_program(command_line: CommandLine, environment: dict[str, str]) -> s
         except FileNotFoundError as error:
             message = programs.exec_error_message(error, program)
             raise NotStarted(PROGRAM_NOT_FOUND, message, programs.NOT_FOUND_STATUS) from None
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass  # `start_process` explains these.
     return program
 

@@ -1,7 +1,5 @@
 """Builds and activates an attempt's conda environment with micromamba, from the shim."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

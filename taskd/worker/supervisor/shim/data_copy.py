@@ -4,8 +4,6 @@ A part that another version has already unpacked is hard-linked rather than read
 stores a listing of each of its parts. See docs/decisions/0048-content-addressed-tar-archives.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

@@ -1,7 +1,5 @@
 """Tracks an attempt's processes, which are all the descendants of its shim."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """The file descriptors that a shim holds for one attempt."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from taskd.files.staging import StoredFiles

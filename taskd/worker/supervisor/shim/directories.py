@@ -4,8 +4,6 @@ The error type tells the leader whether the path could be a typo
 (docs/decisions/0067-worker-health-and-start-failures.md).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The shim's event loop, which every phase of an attempt uses to wait."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections import deque

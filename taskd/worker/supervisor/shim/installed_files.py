@@ -6,8 +6,6 @@ files inside a package are ignored, because programs write caches there.
 A local package is one that was installed from a directory in the project.
 """
 
-from __future__ import annotations
-
 import base64
 import csv
 import glob
@@ -181,6 +179,6 @@ def _read_record(dist_info: str) -> Iterator[_ListedFile]:
         path = f"{site_packages}/{name}"
         try:
             status = os.stat(path)
-        except (FileNotFoundError, NotADirectoryError, ValueError):
+        except FileNotFoundError, NotADirectoryError, ValueError:
             status = None
         yield _ListedFile(dist_info, path, digest, size, status)

@@ -4,8 +4,6 @@ uv is tried offline first. Only the attempt that holds the environments lock let
 start together download each package once.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import fcntl

@@ -1,7 +1,5 @@
 """Launches an attempt's command with its working directory, environment, port and terminal."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ A cancel, a stop or the timeout moves it to STOPPING, which lasts only while the
 can go straight to KILLED. The stage no longer changes once the command has exited. All times are monotonic.
 """
 
-from __future__ import annotations
-
 import math
 import signal
 from enum import Enum

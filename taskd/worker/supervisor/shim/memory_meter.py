@@ -5,8 +5,6 @@ sampled. A cgroup gives exact figures. Without one, files in /dev/shm count only
 counts OOM kills only for the whole machine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

@@ -1,7 +1,5 @@
 """Monitors the memory of an attempt: samples, limits and OOM kills."""
 
-from __future__ import annotations
-
 import math
 import signal
 import time

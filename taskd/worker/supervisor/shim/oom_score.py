@@ -5,8 +5,6 @@ proc(5). A task without a reservation gets 1000 units, so it dies before any tas
 credited for the memory that the task has held steadily, so that only its recent growth counts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections import Counter

@@ -4,8 +4,6 @@ The process only ever gets a pipe, never the file. As a result, `> /dev/stderr` 
 processes cannot write to the file later, and the process holds no lock that the worker waits for.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -3,8 +3,6 @@
 If the shim dies during a pause, the supervisor kills the processes, as it does whenever a shim dies.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

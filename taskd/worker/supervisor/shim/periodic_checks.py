@@ -1,7 +1,5 @@
 """The shim's once-a-second work: heartbeats, progress reports and limit enforcement."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 

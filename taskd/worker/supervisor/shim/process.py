@@ -1,7 +1,5 @@
 """Sets up a shim process after the fork, and manages its connection to the supervisor."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

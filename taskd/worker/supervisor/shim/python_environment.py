@@ -5,8 +5,6 @@ directory. The next attempt with the same owner and versions reuses it, unless i
 docs/decisions/0071-project-environments.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -6,8 +6,6 @@ could not. It may block: the supervisor kills a reader that makes no progress.
 Leftover files are those that the command created or changed but did not return.
 """
 
-from __future__ import annotations
-
 import contextlib
 import heapq
 import io

@@ -1,7 +1,5 @@
 """The last phase of an attempt: uploads its final snapshot and its result files."""
 
-from __future__ import annotations
-
 import shlex
 
 from taskd.core.tasks.spec import Outcome, ResultFiles, error_info

@@ -4,8 +4,6 @@ The sandbox root is the parent of the scratch directory. Its history records the
 had in earlier attempts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -1,7 +1,5 @@
 """Decides whether an attempt's scratch directory is retained, and summarizes its leftover files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from functools import partial

@@ -1,7 +1,5 @@
 """One client's session inside an attempt: a terminal, a process with pipes, or the task's port."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import json

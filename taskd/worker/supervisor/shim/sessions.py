@@ -1,7 +1,5 @@
 """Accepts client streams into an attempt from its shim, and opens the session that each client requests."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket
@@ -252,7 +250,7 @@ class Sessions:
             # Another user may have started listening since the check above.
             if not _uids_on_port(port, connection.getsockname()[1]) <= {0, os.geteuid()}:
                 raise ValueError("another user is listening on the task's port")
-        except (OSError, ValueError):
+        except OSError, ValueError:
             connection.close()
             raise
         return AttemptSession(connection.fileno(), {connection.fileno(): FrameKind.DATA}, connection)
@@ -269,7 +267,7 @@ class Sessions:
             session.pid = self.start_command(
                 request.argv or [programs.default_shell()], {"TERM": request.term} if request.term else {}, files
             )
-        except (NotStarted, ValueError):
+        except NotStarted, ValueError:
             session.close()
             raise
         finally:

@@ -1,7 +1,5 @@
 """The services that a shim provides to the steps of an attempt's setup."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ forked helpers would still hold their parent's pages while exiting, and the kern
 `memory.oom.group` prevents that, but would also kill the shim while it is in the cgroup.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 

@@ -1,7 +1,5 @@
 """Restores a `resume` task's directory, and controls the snapshotter that uploads snapshots of it."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable
 

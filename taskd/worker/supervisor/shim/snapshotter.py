@@ -8,8 +8,6 @@ program is quiet when its activity is below its baseline, so it is probably not 
 SIGTERM both wait for that.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import math

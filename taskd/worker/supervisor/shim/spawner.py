@@ -1,7 +1,5 @@
 """Starts processes with their attempt's cgroup and OOM score."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from taskd.worker.supervisor import messages as msg

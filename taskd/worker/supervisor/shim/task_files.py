@@ -4,8 +4,6 @@ The task writes these files, so they are untrusted: the reader follows no symlin
 only a bounded amount.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os
@@ -136,7 +134,7 @@ def _parse_error(text: bytes) -> ErrorInfo | None:
         return None
     try:
         reported = msgspec.json.decode(text, type=ReportedError)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         return error_info("TaskError", text.decode(errors="replace"))
     return error_info(reported.type or "TaskError", reported.message, reported.traceback)
 
@@ -161,7 +159,7 @@ def _parse_fraction(word: str) -> float | None:
             return float(word.removesuffix("%")) / 100
         done, _, total = word.partition("/")
         return float(done) / float(total or 1)
-    except (ValueError, ZeroDivisionError):
+    except ValueError, ZeroDivisionError:
         return None
 
 

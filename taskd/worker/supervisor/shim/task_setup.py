@@ -3,8 +3,6 @@
 Runs in the shim, as the task's user, before the command starts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterable, Mapping, Sequence

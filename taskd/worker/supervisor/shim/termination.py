@@ -5,8 +5,6 @@ It is assumed to be each topmost process that catches SIGTERM and is not a shell
 docs/decisions/0117-staged-sigterm.md.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import os

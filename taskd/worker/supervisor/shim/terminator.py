@@ -1,7 +1,5 @@
 """Stops an attempt's processes with SIGTERM and SIGKILL."""
 
-from __future__ import annotations
-
 import math
 import signal
 import time

@@ -1,7 +1,5 @@
 """Handlers that block their whole process for some time."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import os

@@ -1,7 +1,5 @@
 """A handler whose concurrent calls each hold a file descriptor, as they would for a connection."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 

@@ -1,7 +1,5 @@
 """A module that starts its own worker and a shell at import, and handlers that have them run programs."""
 
-from __future__ import annotations
-
 import atexit
 import multiprocessing
 import shlex

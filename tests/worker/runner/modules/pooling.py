@@ -1,7 +1,5 @@
 """A module whose pools have their workers at import, and a handler that runs a saving program in them."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A module that starts servers with multiprocessing at import, and a handler that saves through them."""
 
-from __future__ import annotations
-
 import multiprocessing
 import signal
 import sys

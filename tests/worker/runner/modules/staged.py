@@ -1,7 +1,5 @@
 """Handlers for the handler pool tests."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

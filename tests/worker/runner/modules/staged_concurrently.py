@@ -1,7 +1,5 @@
 """The handlers of staged.py, each as an async handler with a `concurrency`."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Callable
 from functools import wraps

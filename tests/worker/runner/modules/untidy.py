@@ -1,7 +1,5 @@
 """Handlers that leave processes or tasks running, and module-level helpers that must survive the cleanup."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import multiprocessing
