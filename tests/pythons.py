@@ -19,6 +19,7 @@ VENV = Path("build/pythons", NEWEST).absolute()
 MAIN_SUITE = ("-m", "not slow")
 WORKER_TESTS = (
     "tests/e2e/test_executor.py",
+    "tests/e2e/test_executor_pool_parity.py",
     "tests/projects/test_on_workers.py",
     "tests/worker/runner",
     "tests/worker/supervisor",

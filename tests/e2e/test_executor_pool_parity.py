@@ -16,9 +16,24 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.support.cluster import Cluster
+from tests.support.gate import NOT_APPLICABLE
 
 CASES = Path(__file__).with_name("programs") / "pool_cases.py"
 EXAMPLES = int(os.environ.get("TASKD_TESTS_EXAMPLES", "6"))
+LAZY_PROGRAM = """
+import json, sys, taskd
+lazy import units
+lazy from math import floor
+
+MISSING = sentinel("MISSING")
+
+def scale(value=MISSING):
+    return value if value is MISSING else floor(value) * units.FACTOR
+
+with taskd.Executor(python=sys.executable) as pool:
+    results = [pool.submit(scale, *arguments).result() for arguments in ([], [MISSING], [2.5])]
+print(json.dumps([results[0] is MISSING, results[1] is MISSING, results[2]]))
+"""
 
 
 def run(cluster: Cluster, *arguments: object) -> Any:
@@ -39,6 +54,13 @@ def results(shared: Cluster) -> dict[str, dict[str, Any]]:
 def test_executor_gives_same_result_as_process_pool_executor(results, case):
     assert results["taskd"][case] == results["standard"][case]
     assert not str(results["standard"][case][0]).endswith("Error"), "the case itself must work"
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason=NOT_APPLICABLE + "`make test-pythons` runs this on Python 3.15")
+def test_main_program_can_use_lazy_imports_and_sentinels(shared: Cluster, tmp_path: Path):
+    (tmp_path / "units.py").write_text("FACTOR = 3")
+    (tmp_path / "main.py").write_text(LAZY_PROGRAM)
+    assert run(shared, tmp_path / "main.py") == [True, True, 6]
 
 
 def test_calls_see_globals_and_functions_redefined_between_submissions(shared: Cluster):

@@ -32,7 +32,7 @@ ROOTS_MEMBER = "roots.json"
 # The directory of installed packages inside the archive. A worker never treats it as a shared directory.
 LIBRARIES_ROOT = "/site-packages"
 
-_IMPORT = re.compile(r"^[ \t]*(?:import|from) +(\w+)", re.MULTILINE)
+_IMPORT = re.compile(r"^[ \t]*(?:lazy +)?(?:import|from) +(\w+)", re.MULTILINE)
 _STDLIB_DIRECTORY = os.path.dirname(os.__file__)
 
 

@@ -17,6 +17,13 @@ def make_cached(function: Callable[..., Any], parameters: dict[str, Any]) -> Any
     return functools.lru_cache(**parameters)(function)
 
 
+def make_sentinel(sentinel_class: Any, name: str, module: str) -> Any:
+    """Create a sentinel that pickle finds under its name in `module`."""
+    sentinel = sentinel_class(name)
+    sentinel.__module__ = module
+    return sentinel
+
+
 def make_class(
     metaclass: Any, name: str, bases: tuple[Any, ...], namespace: dict[str, Any], tracking_id: str, _: object
 ) -> Any:

@@ -4,14 +4,18 @@ Functions and classes of the main program are pickled by name, as in the standar
 objects that these names refer to. Lambdas, nested functions and local classes are pickled by value, with cloudpickle.
 """
 
+import builtins
 import dis
 import functools
 import mmap
+import operator
 import pickle
 import re
 import sys
+import types
 import typing
 import weakref
+from annotationlib import Format, ForwardRef, call_evaluate_function, get_annotations
 from collections import ChainMap
 from collections.abc import Callable, Iterator
 from io import BytesIO
@@ -45,6 +49,11 @@ NOTEBOOK_PACKAGES = ("IPython", "ipykernel")
 CachedFunction = type(functools.cache(abs))
 Reduced = Any  # What `__reduce__` returns, or NotImplemented for default pickling.
 WirePickle = tuple[bytes | str, tuple[str, ...]]  # (data or file name, file names of the buffers)
+
+# Types that were added in Python 3.15. On 3.14 they are empty tuples, of which nothing is an instance.
+_LAZY_IMPORT: Any = getattr(types, "LazyImportType", ())
+_SENTINEL: Any = getattr(builtins, "sentinel", ())
+_PICKLED_ONLY_BY_NAME = (CachedFunction, typing.NewType, typing.TypeAliasType, _SENTINEL)
 
 _GLOBAL_OPERATIONS = {"LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS"}
 # As in `globals()["rate"]` and `frame.query("a > @limit")`.
@@ -111,15 +120,19 @@ def main_globals() -> dict[str, Any]:
 
 def name_in_main(value: object) -> str:
     """Return the name of the `__main__` global through which pickle finds a function or class, or ""."""
-    if not isinstance(value, FunctionType | type | CachedFunction | typing.NewType) or value.__module__ != "__main__":
+    if not isinstance(value, (FunctionType, type, _PICKLED_ONLY_BY_NAME)) or value.__module__ != "__main__":
         return ""
-    return value.__qualname__.partition(".")[0] if _is_found_by_name(value) else ""  # type: ignore[union-attr]
+    return _qualified_name(value).partition(".")[0] if _is_found_by_name(value) else ""
+
+
+def _qualified_name(value: object) -> str:
+    return getattr(value, "__qualname__", None) or getattr(value, "__name__", "")
 
 
 def _is_found_by_name(value: Any) -> bool:
     """Whether looking up the value's module and qualified name, as pickle does, resolves to this same object."""
     found: object = sys.modules.get(value.__module__)
-    for part in getattr(value, "__qualname__", "").split("."):
+    for part in _qualified_name(value).split("."):
         found = getattr(found, part, None)
     return found is value
 
@@ -174,8 +187,12 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         """Reduce an object by value, adding special cases to cloudpickle. Importable objects still go by name."""
         if isinstance(value, FunctionType) and value.__globals__ is main_globals():
             return self._reduce_main_function(value)
-        if isinstance(value, CachedFunction | typing.NewType):
-            return _reduce_wrapper(value)
+        if isinstance(value, _PICKLED_ONLY_BY_NAME):
+            return _reduce_named_object(value)
+        if isinstance(value, _LAZY_IMPORT):
+            return operator.getitem, ([value.resolve()], 0)
+        if isinstance(value, ForwardRef):
+            return ForwardRef, (value.__forward_arg__,)  # without its namespace, which has all globals
         for module, name in SINGLETONS:
             if module in sys.modules and value is vars(sys.modules[module]).get(name):
                 return getattr, (sys.modules[module], name)
@@ -200,6 +217,20 @@ class CallPickler(cloudpickle.Pickler):  # type: ignore[misc]  # cloudpickle has
         values = attributes["__globals__"]
         attributes["__globals__"] = {name: value for name, value in values.items() if self.pickles_value_of(name)}
         return reduced
+
+    def _dynamic_function_reduce(self, function: FunctionType) -> Reduced:
+        """Reduce a copy with evaluated annotations, because cloudpickle fails on hints that have undefined names."""
+        copy = FunctionType(
+            function.__code__,
+            function.__globals__,
+            argdefs=function.__defaults__,
+            closure=function.__closure__,
+            kwdefaults=function.__kwdefaults__,
+        )
+        for name in ("__module__", "__name__", "__qualname__", "__doc__", "__dict__"):
+            setattr(copy, name, getattr(function, name))
+        copy.__annotations__ = get_annotations(function, format=Format.FORWARDREF)
+        return super()._dynamic_function_reduce(copy)
 
 
 class _MainGlobals:
@@ -227,25 +258,31 @@ def _find_global_names(code: CodeType) -> Iterator[str]:
             yield from _IDENTIFIER.findall(str(constant))
 
 
-def _reduce_wrapper(value: Any) -> Reduced:
-    """Pickle a `functools.cache` function or a NewType by value, unless a worker can import it.
-
-    On their own, these objects can only be pickled by name.
-    """
+def _reduce_named_object(value: Any) -> Reduced:
+    """Pickle a cached function, NewType, type alias or sentinel by value, unless a worker can import it."""
     if value.__module__ != "__main__" and _is_found_by_name(value):
         return NotImplemented
     if isinstance(value, typing.NewType):
         return typing.NewType, (value.__name__, value.__supertype__), vars(value)
+    if isinstance(value, typing.TypeAliasType):
+        make_alias = functools.partial(typing.TypeAliasType, type_params=value.__type_params__)
+        return make_alias, (value.__name__, call_evaluate_function(value.evaluate_value, Format.FORWARDREF))
+    if isinstance(value, _SENTINEL):
+        return rebuild.make_sentinel, (_SENTINEL, value.__name__, value.__module__)
     return rebuild.make_cached, (value.__wrapped__, value.cache_parameters())
 
 
 def _reduce_class(cls: Any, reduced: Reduced) -> Reduced:
-    """Patch how cloudpickle reduces a class, to preserve `__slots__`, enum aliases and member attributes."""
+    """Patch how cloudpickle reduces a class, to preserve hints, `__slots__`, enum aliases and member attributes."""
     if reduced is NotImplemented:
         return reduced
     make, arguments, *rest = reduced
     if make is cloudpickle.cloudpickle._make_skeleton_class:
-        if "__slots__" in vars(cls):
+        if annotations := get_annotations(cls, format=Format.FORWARDREF):
+            attributes, _ = rest[0]
+            attributes["__annotations__"] = annotations
+        is_named_tuple = typing.NamedTuple in vars(cls).get("__orig_bases__", ())  # It rejects explicit `__slots__`.
+        if "__slots__" in vars(cls) and not is_named_tuple:
             arguments[3]["__slots__"] = cls.__slots__  # This argument is the namespace of the class.
         return rebuild.make_class, arguments, *rest
     if make is cloudpickle.cloudpickle._make_skeleton_enum:

@@ -20,6 +20,7 @@ import importlib
 import io
 import json
 import mmap
+import multiprocessing
 import os
 import pickle
 import socket
@@ -115,6 +116,8 @@ class Process:
                 f"functions from a notebook with Python {required} cannot run with {sys.executable} on "
                 f"{socket.gethostname()}, which is Python {version}: move them to a module, or use the same version"
             )
+        # With any other start method, a nested pool would have to import the main program, which is not here.
+        multiprocessing.set_start_method("fork", force=True)
         sys.path[:0] = map(os.path.abspath, params.get("path", ()))
         if params.get("send") or os.path.realpath(params.get("directory", ".")) != os.getcwd():
             self._expected_files = {*os.listdir(), "__pycache__"}
@@ -335,7 +338,7 @@ def _add_advice(error: BaseException, modules_directory: str) -> None:
         error.args = (error.errno, error.strerror)
     elif isinstance(error, NameError) and str(error).endswith("is not defined"):
         error.args = (f"{error}. Only global variables that the function's code references are sent to the worker",)
-    elif isinstance(error, AttributeError) and "<module '__main__'" in str(error):
+    elif isinstance(error, AttributeError) and "module '__main__'" in str(error):
         error.args = (f"{error}. This object cannot be copied from the main program: move it to a module",)
 
 

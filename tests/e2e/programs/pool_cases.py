@@ -27,6 +27,9 @@ import numpy
 from numpy.random import rand
 from pool_settings import OPTIONS, UNSET, option, set_option
 
+if typing.TYPE_CHECKING:
+    from fractions import Fraction
+
 CASES = {}
 MANY = 200  # Enough that calls are batched into tasks.
 
@@ -129,8 +132,8 @@ def square(number):
 
 
 def with_inner_pool(number):
-    with multiprocessing.get_context("fork").Pool(1) as inner:
-        return inner.map(square, [number])
+    with ProcessPoolExecutor(1) as inner:
+        return list(inner.map(square, [number]))
 
 
 @functools.singledispatch
@@ -402,6 +405,76 @@ def working_directory_is_that_of_the_first_call(_):
         with contextlib.chdir(later):
             seen.append(pool.submit(os.getcwd).result())
     return [directory == first for directory in seen]
+
+
+# -- Type hints --------------------------------------------------------------------------------------------------------
+
+type Weights = list[float]
+type Pair[Item] = tuple[Item, Item]
+
+
+class Settings:
+    rate: float = 0.1
+    weights: Weights
+
+
+class Row(typing.TypedDict):
+    size: int
+    note: typing.NotRequired[str]
+
+
+class Span(typing.NamedTuple):
+    start: int
+    stop: int = 9
+
+
+@dataclasses.dataclass
+class Link:
+    value: int
+    following: Link | None = None
+
+
+@dataclasses.dataclass
+class Crate[Item]:
+    content: Item
+
+
+def describe_hints(_):
+    hints = repr([typing.get_type_hints(kind) for kind in (Settings, Row, Span, Link)])
+    return hints.replace("__mp_main__", "__main__"), sorted(Row.__required_keys__), repr(Weights.__value__)
+
+
+def first_of[Item](pair: Pair[Item]) -> Crate[Item]:
+    return Crate(pair[0])
+
+
+def scale(value: int, factor: Fraction | None = None) -> Fraction:
+    return value * (factor or 2)
+
+
+@case
+def classes_keep_their_type_hints(pool):
+    return pool.submit(describe_hints, None).result()
+
+
+@case
+def named_tuples_round_trip(pool):
+    return repr(pool.submit(Span, Span(1), stop=2).result())
+
+
+@case
+def recursive_dataclasses_round_trip(pool):
+    return repr(pool.submit(Link, 1, Link(2)).result())
+
+
+@case
+def generic_functions_and_classes_work(pool):
+    return repr(pool.submit(first_of, (1, 2)).result())
+
+
+@case
+def hints_may_use_names_imported_only_for_type_checking(pool):
+    return pool.submit(scale, 3).result()
 
 
 # -- Errors ------------------------------------------------------------------------------------------------------------
