@@ -37,7 +37,10 @@ def square(number: int) -> int:
 @task("squares")
 def squares(numbers: list[int]) -> list[int]:
     with multiprocessing.get_context("spawn").Pool(2) as pool:
-        return pool.map(square, numbers)
+        spawned = pool.map(square, numbers)
+    with multiprocessing.Pool(2) as pool:  # uses a fork server
+        assert pool.map(square, numbers) == spawned
+    return spawned
 """
 
 

@@ -51,7 +51,7 @@ async def test_background_thread_does_not_keep_terminated_handler_process_alive(
     assert is_alive(await harness.result("use_helper"))
 
 
-@pytest.mark.parametrize("type", ["leave_child", "leave_orphan"])
+@pytest.mark.parametrize("type", ["leave_child", "leave_orphan", "leave_child_of_fork_server"])
 async def test_leftover_process_is_killed_when_call_finishes(harness: HandlerHarness, type: str) -> None:
     finished = await harness.run(type)
     assert not is_alive(result_of(finished))
@@ -80,7 +80,7 @@ async def terminate_started_program(
         "await_saving_program",
         "run_program_with_helper",
         "fork_saving_process",
-        "run_saving_process_in_fork_server",
+        "run_saving_process_in_fork",
         "run_saving_program_in_executor",
         "run_saving_program_in_pool",
     ],

@@ -63,8 +63,8 @@ class LeftoverProcesses:
         block the handler, which would otherwise take the exit of its child for success. The end of the grace period is
         reserved for the handler's `finally` blocks. As for a command, a program gets SIGTERM before its helpers.
 
-        Pool workers and children of a fork server are stopped too, if they or a descendant handle SIGTERM. Otherwise
-        they are left to their pool: killing an idle worker would deadlock it on the lock of its queue.
+        Pool workers are stopped too, if they or a descendant handle SIGTERM. Otherwise they are left to their pool:
+        killing an idle worker would deadlock it on the lock of its queue.
         """
         deadline = time.monotonic() + grace_s - min(CLEANUP_RESERVE_S, grace_s / 2)
         catching_pids = set(filter(_tree_catches_term, _multiprocessing_children().keys() - self._module_pids))
@@ -111,12 +111,13 @@ class LeftoverProcesses:
         """Return the leftover processes, including zombies. Process pool workers and helpers become exempt."""
         if pids := self._children_and_orphans() - self._exempt_pids:
             self._exempt_pids |= pids & _context_children()
-            self._exempt_pids |= set(filter(_is_helper, pids))
+            # A child of the fork server has the same command line as the server.
+            self._exempt_pids |= set(filter(_is_helper, pids - _multiprocessing_children().keys()))
         return pids - self._exempt_pids
 
     def _children_and_orphans(self) -> set[int]:
-        """Return the children of this process and of its shim, which adopts orphaned descendants."""
-        return {*process_tree.children(self._pid), *process_tree.children(self._shim_pid)}
+        """Return the children of this process, its fork server and its shim, which adopts orphaned descendants."""
+        return {*process_tree.children(self._pid), *_multiprocessing_children(), *process_tree.children(self._shim_pid)}
 
 
 class LeftoverTasks:

@@ -69,6 +69,13 @@ def leave_orphan() -> int:
     return int(subprocess.check_output("sleep 1000 >/dev/null & echo $!", shell=True))
 
 
+@task("leave_child_of_fork_server")
+def leave_child_of_fork_server() -> int | None:
+    child = multiprocessing.Process(target=time.sleep, args=(1000,))
+    child.start()
+    return child.pid
+
+
 @task("wait_for_child")
 async def wait_for_child(begun: Path) -> None:
     child = await asyncio.create_subprocess_exec("sleep", "1000")
@@ -206,9 +213,9 @@ def fork_saving_process(directory: Path) -> None:
     _run_saving_process(context.Process(target=_save_on_sigterm, args=(directory,)), directory)
 
 
-@task("run_saving_process_in_fork_server")
-def run_saving_process_in_fork_server(directory: Path) -> None:
-    multiprocessing.set_start_method("forkserver", force=True)  # the default since Python 3.14
+@task("run_saving_process_in_fork")
+def run_saving_process_in_fork(directory: Path) -> None:
+    multiprocessing.set_start_method("fork", force=True)
     _run_saving_process(multiprocessing.Process(target=_save_on_sigterm, args=(directory,)), directory)
 
 
