@@ -43,7 +43,7 @@ def test_functions_document_arguments_and_return_values():
     for function in public_functions():
         signature = inspect.signature(function)
         assert undocumented(signature.parameters, function) == [], function
-        if signature.return_annotation != "None":
+        if signature.return_annotation not in (None, "None"):
             assert re.search("(Returns|Yields):", function.__doc__), function
 
 

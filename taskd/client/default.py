@@ -1,5 +1,8 @@
 """The default clients for `function.submit` and `function.asubmit`: one per process, and one per event loop."""
 
+# Lets `inspect.signature` work on public functions whose hints are imported only for type checking.
+from __future__ import annotations
+
 import os
 from collections.abc import AsyncGenerator
 from functools import cache

@@ -1,5 +1,8 @@
 """The methods that let a `@task` function submit itself: `send_mail.submit(order.id)`."""
 
+# Lets `inspect.signature` work on public functions whose hints are imported only for type checking.
+from __future__ import annotations
+
 import inspect
 from annotationlib import Format
 from collections.abc import Awaitable, Callable, Iterator, Mapping
