@@ -52,6 +52,7 @@ class Remote:
             raise ConfigError(f"{path}: the token contains invalid characters")
         self.authorization = f"Bearer {token}"
         self.context = ssl.create_default_context()
+        self.context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # Accept the same private CAs as curl and browsers.
         self.context.minimum_version = ssl.TLSVersion.TLSv1_3
         if self.fingerprint:  # Only the fingerprint counts, not the name or the signature.
             self.context.check_hostname = False
