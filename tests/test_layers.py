@@ -17,6 +17,7 @@ COMMON = ("taskd.errors", "taskd.version", "taskd.util.formats", "taskd.util.sys
 # The core's data types, for the packages that the daemon wires to the core.
 CORE_DATA = ("taskd.core.tasks", "taskd.core.events", "taskd.core.effects", "taskd.protocol.messages")
 PURE_FORMATS = (
+    "taskd.util.formats.json_depth",
     "taskd.util.formats.limits",
     "taskd.util.formats.natural_order",
     "taskd.util.formats.placeholders",
@@ -254,6 +255,13 @@ def nonportable_names(source: str) -> list[str]:
 def test_no_module_uses_stdlib_functions_missing_from_conda_python():
     assert {name_of(path): found for path in MODULES if (found := nonportable_names(path.read_text()))} == {}
     assert len(nonportable_names("from os import pidfd_open\nos.memfd_create('a', os.MFD_CLOEXEC)")) == 3
+
+
+def test_code_that_manages_state_does_not_take_an_unreadable_file_for_a_missing_one():
+    """Path.exists returns False for every error. Use `path_exists` from taskd/util/system/file_status.py."""
+    packages = ("taskd.api.", "taskd.cli.", "taskd.daemon.", "taskd.fileserver.", "taskd.install.", "taskd.worker.")
+    managers = [path for path in MODULES if name_of(path).startswith(packages)]
+    assert [name_of(path) for path in managers if ".exists()" in path.read_text()] == []
 
 
 def find_cycle(sources: dict[str, str]) -> list[str]:

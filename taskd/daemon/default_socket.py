@@ -14,6 +14,7 @@ from pathlib import Path
 from taskd.util.formats.problem import Problem
 from taskd.util.system import paths
 from taskd.util.system.dedicated_thread import run_in_new_thread
+from taskd.util.system.file_status import path_exists
 
 CHECK_S = 1.0  # After a scheduler crash, the default path is dead for at most this long.
 
@@ -79,7 +80,7 @@ def _set_link(link: Path, target: str | None) -> None:
 
     Only a symlink or a dead socket is replaced, never another file. Raises OSError.
     """
-    if link.exists() and not link.is_symlink():
+    if path_exists(link) and not link.is_symlink():
         if not link.is_socket():
             raise FileExistsError(f"{link.name} exists, but is not a socket or a symlink")
         if paths.is_listening(str(link)):

@@ -19,6 +19,7 @@ from taskd.daemon.logs import log
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 from taskd.util.system import paths
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.small_files import read_or_empty
 
 MACHINE_ID_FILE = Path("/etc/machine-id")
@@ -34,7 +35,7 @@ def check_for_earlier_state(path: Path, roles: Sequence[Role]) -> None:
     `path` is the state directory for the current host name. Raises ConfigError to refuse, and OSError if its siblings
     cannot be read.
     """
-    missing_roles = [role for role in roles if not (path / role).exists()]
+    missing_roles = [role for role in roles if not path_exists(path / role)]
     for other in sorted(path.parent.iterdir()):
         if other == path or not _has_state(other, missing_roles) or _belongs_to_other_machine(other):
             continue
@@ -85,7 +86,7 @@ def _earlier_state_error(earlier: Path, path: Path, missing_roles: Sequence[Role
     """Build the error that explains how to adopt the state in `earlier`, or how to start empty."""
     # Move all roles together, because a node with both keeps its identity in the scheduler's directory.
     roles_with_state = [role for role in _ROLES if _has_state(earlier, [role])]
-    moved = [earlier / role for role in roles_with_state if not (path / role).exists()]
+    moved = [earlier / role for role in roles_with_state if not path_exists(path / role)]
     move_command = shlex.join(["mv", *map(str, moved), f"{path}/"])
     mkdir_command = shlex.join(["mkdir", "-m", "700", *(str(path / role) for role in missing_roles)])
     return ConfigError(

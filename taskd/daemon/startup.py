@@ -63,6 +63,7 @@ from taskd.transport.keyring import Keys
 from taskd.transport.mesh import Mesh, MeshEvent
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.cron import next_after
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.paths import SOCKET_NAME
 from taskd.util.system.user_directory import UserDirectory
 from taskd.worker.journal.journal import Journal
@@ -237,7 +238,7 @@ async def start_worker(
     if (damage := journal.corruption) is not None:
         log("error", "the journal is damaged", moved_to=damage.moved_to, size_bytes=damage.size_bytes)
     # Each start creates that directory after the journal.
-    elif journal.is_new and (directory / RUNNING_DIRECTORY_NAME).exists():
+    elif journal.is_new and path_exists(directory / RUNNING_DIRECTORY_NAME):
         log(
             "error",
             "the journal is missing or empty: results that had not reached a leader are lost",

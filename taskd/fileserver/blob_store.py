@@ -42,6 +42,7 @@ from taskd.schema.tasks import ArchiveName
 from taskd.util.formats.deletions import deletion_text
 from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 from taskd.util.formats.sizes import format_size
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.private_files import sync_directory
 
 NAME = re.compile(ARCHIVE_NAME_PATTERN)
@@ -157,14 +158,14 @@ class ArchiveStore:
 
     def _disk_stats(self) -> os.statvfs_result:
         # The directory may be a separate mount. If it is missing, do not create it: that would fail on a full disk.
-        return os.statvfs(self._directory if self._directory.exists() else self._directory.parent)
+        return os.statvfs(self._directory if path_exists(self._directory) else self._directory.parent)
 
     def open(self) -> None:
         """Remove a previous process's partial uploads and compute each uploader's usage. Raises OSError."""
         for path in self._directory.glob("*.new"):
             path.unlink()
         for path in self._directory.glob(f"*{UPLOADER_SUFFIX}"):
-            if not (NAME.fullmatch(path.stem) and self.path(path.stem).exists()):
+            if not (NAME.fullmatch(path.stem) and path_exists(self.path(path.stem))):
                 path.unlink(missing_ok=True)
         self.recount()
 
@@ -172,7 +173,7 @@ class ArchiveStore:
         """Return an archive's path. The file may not exist."""
         assert NAME.fullmatch(name), name
         return next(
-            (directory / name for directory in self._all_directories if (directory / name).exists()),
+            (directory / name for directory in self._all_directories if path_exists(directory / name)),
             self._directory / name,
         )
 
@@ -339,7 +340,7 @@ class ArchiveStore:
         been any.
         """
         return tuple(
-            directory.stat().st_mtime_ns for directory in self._evictable_directories.values() if directory.exists()
+            directory.stat().st_mtime_ns for directory in self._evictable_directories.values() if path_exists(directory)
         )
 
     def protected_bytes(self) -> dict[str, int]:
@@ -435,7 +436,7 @@ class ArchiveStore:
         """Whether an archive is missing, or was cleaned and released and is only awaiting purge."""
         if self.was_used_since(name, RELEASED_UTC):
             return False
-        return not self.path(name).exists() or self.tombstones.cleaned_utc(name) is not None
+        return not path_exists(self.path(name)) or self.tombstones.cleaned_utc(name) is not None
 
     def retain_for_task(self, names: Iterable[str]) -> None:
         """Retain a new task's archives for at least an hour, so that none is deleted before the task is recorded."""
@@ -509,7 +510,7 @@ class ArchiveStore:
         """
         if not self.is_evictable(name):  # Otherwise the daemon just retired it.
             self.purge(name)
-        if not (self._directory / name).exists():
+        if not path_exists(self._directory / name):
             self._uncharge(name)
 
     def _require_space(self, size: int, uploader: Uploader, is_result: bool) -> list[str]:
@@ -733,7 +734,7 @@ class Upload:
         self.size_bytes = size_bytes
         self._node_name = node_name
         self.temporary = _primary_temporary_path(path)
-        if self.temporary.exists():  # The same archive can be uploaded twice concurrently.
+        if path_exists(self.temporary):  # The same archive can be uploaded twice concurrently.
             self.temporary = path.with_name(f"{secrets.token_hex(8)}.new")
         self.used_utc = used_utc
         self.is_committed = False

@@ -71,6 +71,7 @@ from taskd.transport.keyring import KeyRing, parse_keys
 from taskd.util.formats.problem import Problem
 from taskd.util.ipc.stream_frames import STREAMS_PATH
 from taskd.util.system.descriptors import probe_descriptors
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.user_directory import UserDirectory
 
 IDLE_TIMEOUT_S = 75.0  # Timeout for receiving a request's headers.
@@ -432,7 +433,7 @@ class FileServer:
         `taskd clean`.
         """
         # Do not fetch on behalf of a scheduler: it queries the other schedulers itself.
-        if request.method == "GET" and not client.is_scheduler and not self._store.path(name).exists():
+        if request.method == "GET" and not client.is_scheduler and not path_exists(self._store.path(name)):
             if WHILE_FETCHING_QUERY not in request.query:
                 await self._replicas.fetch(name)
             else:
@@ -458,7 +459,7 @@ class FileServer:
         self, request: web.BaseRequest, client: FilesConnection, name: str
     ) -> web.StreamResponse:
         """Handle another node's prefetch. An archive that is still being uploaded is streamed as it arrives."""
-        if not self._store.path(name).exists() and (active := self._replicas.active_upload(name)):
+        if not path_exists(self._store.path(name)) and (active := self._replicas.active_upload(name)):
             upload = active.upload
             headers = replication.replica_headers(upload.used_utc, upload.uploader) if client.is_scheduler else {}
             if (response := await send_growing_file(request, active, headers)) is not None:
@@ -532,13 +533,13 @@ class FileServer:
         if is_result:
             self._store.renew(name)  # The same archive may already be stored and about to expire.
         size = archive_size(request)
-        if name == SIZE_CHECK_NAME or not self._store.path(name).exists():
+        if name == SIZE_CHECK_NAME or not path_exists(self._store.path(name)):
             await self._check_space(size, uploader, is_result=is_result)
             if not is_result:  # A result is accepted even if the standbys are full: one replica is better than none.
                 await self._replicas.check_space(size, uploader)
         if name == SIZE_CHECK_NAME:
             return web.json_response({"copies": 0})
-        if not self._store.path(name).exists():
+        if not path_exists(self._store.path(name)):
             upload = self._store.receive(name, size, uploader=uploader, is_result=is_result)
             send_continue(request)
             await self._replicas.receive_upload(upload, request.content)
@@ -547,7 +548,7 @@ class FileServer:
     async def _put_replica(self, request: web.BaseRequest, name: str, used_utc: float) -> web.Response:
         """Store an archive that the leader replicates to this scheduler, unless it is already here."""
         await self._replicas.wait_for_prefetch(name)
-        if not self._store.path(name).exists():
+        if not path_exists(self._store.path(name)):
             uploader = parse_uploader(request.headers.get(replication.UPLOADER_HEADER, ""))
             size = archive_size(request)
             await self._evictor.update_worker_evictable_bytes(size)

@@ -32,6 +32,7 @@ from taskd.fileserver.blob_store import NAME, RELEASED_UTC, ArchiveStore, Upload
 from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, RECEIVER_VERIFIES_HEADER, ActiveUpload
 from taskd.fileserver.eviction import StoreEvictor
 from taskd.fileserver.schedulers import CONNECT_TIMEOUT_S, Cluster, FilesPort, OtherSchedulers
+from taskd.util.system.file_status import path_exists
 
 STALL_TIMEOUT_S = 60.0  # A transfer that makes no progress for this long is abandoned.
 # Slower replication to a standby is abandoned. The standby fetches the archive later.
@@ -109,7 +110,7 @@ class ArchiveReplicator:
     async def fetch(self, name: str, used_utc: float | None = None) -> None:
         """Download an archive from any scheduler, unless this node has it. Raises TaskdError."""
         await self.wait_for_prefetch(name)
-        if not self._store.path(name).exists():
+        if not path_exists(self._store.path(name)):
             await _single_flight(self._downloads, name, lambda: self._download(name, used_utc))
 
     def prefetch(self, name: str) -> None:
@@ -118,7 +119,7 @@ class ArchiveReplicator:
         A failure is ignored, because `fetch` then downloads the archive normally.
         """
         is_in_transit = name in self._downloads or self.active_upload(name) is not None
-        is_needed = not (is_in_transit or self._other_schedulers.is_local_leader or self._store.path(name).exists())
+        is_needed = not (is_in_transit or self._other_schedulers.is_local_leader or path_exists(self._store.path(name)))
         if is_needed and len(self._prefetches) < PREFETCHES_MAX:
             _start_once(self._prefetches, name, lambda: self._follow_upload(name))
 
@@ -344,7 +345,7 @@ class ArchiveReplicator:
         for name in filter(self._store.is_evictable, needed):
             self._store.renew(name, remote[name])
 
-        only_remote = [name for name in needed if not self._store.path(name).exists()]
+        only_remote = [name for name in needed if not path_exists(self._store.path(name))]
         only_local = self._unexpired(local) - remote.keys() - in_transit - self._replication_tasks.keys()
         missing.update((name, remote[name]) for name in only_remote)
         if only_local:

@@ -11,6 +11,7 @@ import re
 from pathlib import Path
 
 from taskd.install.steps import InstallSteps
+from taskd.util.system.file_status import path_exists
 
 SYSTEM_PROGRAMS = Path("/usr/local/lib/taskd")
 SYSTEM_COMMAND = Path("/usr/local/bin/taskd")
@@ -49,7 +50,7 @@ def link_command(steps: InstallSteps, programs: Path, command: Path, executable:
         steps.remove(str(programs / CURRENT))
         return
     steps.link(programs / CURRENT, Path(executable))
-    if is_our_link or not command.exists():
+    if is_our_link or not path_exists(command):
         steps.link(command, programs / CURRENT)
 
 

@@ -16,6 +16,7 @@ from urllib.parse import unquote, urlsplit
 
 from taskd.errors import ConfigError
 from taskd.install.unit_files import untrusted_ancestor
+from taskd.util.system.file_status import path_exists
 
 
 def check_linked_code(program: str) -> None:
@@ -40,7 +41,7 @@ def _world_writable_path(path: Path) -> Path | None:
 def _package_directories(program: Path) -> list[Path]:
     """Return the site-packages directories of a Python's or script's environment; empty if unknown."""
     for path in (program, Path(os.path.realpath(program))):  # The script may be a link in /usr/local/bin.
-        if (path.parent.parent / "pyvenv.cfg").exists():
+        if path_exists(path.parent.parent / "pyvenv.cfg"):
             return sorted(path.parent.parent.glob("lib/python*/site-packages"))
     return [Path(directory) for directory in site.getsitepackages()] if str(program) == sys.executable else []
 
@@ -52,9 +53,10 @@ def _linked_directories(packages: Path) -> Iterator[tuple[Path, Path]]:
     """
     for file in sorted(packages.glob("*.pth")):
         with contextlib.suppress(OSError):
-            for line in file.read_text(errors="replace").splitlines():
+            for line in file.read_text("utf-8-sig", errors="replace").splitlines():
                 if line.strip() and not line.startswith(("#", "import ", "import\t")):
-                    yield file, packages / line.rstrip()
+                    # `site` ignores leading whitespace only since Python 3.15.
+                    yield file, packages / (line.strip() if sys.version_info >= (3, 15) else line.rstrip())
     # Some editable installations use an import hook instead of a path.
     for file in sorted(packages.glob("*.dist-info/direct_url.json")):
         with contextlib.suppress(OSError, ValueError, KeyError):

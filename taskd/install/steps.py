@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from taskd.errors import ConfigError, TaskdError
+from taskd.util.system.file_status import path_exists
 
 COMMAND_TIMEOUT_S = 150.0  # `systemctl start` waits until the daemon is ready, 90 s at most.
 _BOOTED = Path("/run/systemd/system")  # The path that sd_booted(3) checks.
@@ -38,7 +39,7 @@ class InstallSteps:
 
     def check_systemd(self) -> None:
         """Raise ConfigError unless systemd manages this machine. A dry run or a disk image does not need it."""
-        if not (self.is_dry_run or self.is_image or _BOOTED.exists()):
+        if not (self.is_dry_run or self.is_image or path_exists(_BOOTED)):
             raise ConfigError("systemd does not manage this machine: start taskd with the service manager that does")
 
     def read(self, name: str) -> str | None:
@@ -81,7 +82,7 @@ class InstallSteps:
     def remove(self, name: str) -> bool:
         """Remove a file, symlink or directory. Returns whether it existed."""
         path = self._path(name)
-        if not path.exists() and not path.is_symlink():
+        if not path_exists(path) and not path.is_symlink():
             return False
         if not self.is_dry_run and path.is_dir() and not path.is_symlink():
             _remove_directory(path)
@@ -150,7 +151,7 @@ def _write_atomically(path: Path, text: str) -> None:
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     temporary.touch(0o600)  # Settings may contain a database password.
     temporary.write_text(text)
-    if path.exists():
+    if path_exists(path):
         status = path.stat()
         shutil.chown(temporary, status.st_uid, status.st_gid)
         shutil.copymode(path, temporary)

@@ -48,6 +48,7 @@ from taskd.install.user_service import enabled_roles
 from taskd.store.cluster_name import check_cluster_name
 from taskd.transport.keyring import Keys, load_keys
 from taskd.util.system import paths
+from taskd.util.system.file_status import path_exists
 
 GROUPS = ("taskd", "taskd-admin")  # The installing user is added to these.
 _UNITS = "etc/systemd/system"
@@ -201,8 +202,8 @@ class SystemService:
                 "remove it first, "
                 f"with `taskd uninstall --role {in_use[0]}`"
             )
-        roles_with_state = [other for other in other_roles if (steps.root / DAEMON_STATE / other).exists()]
-        has_units = (steps.root / _TEMPLATE).exists()
+        roles_with_state = [other for other in other_roles if path_exists(steps.root / DAEMON_STATE / other)]
+        has_units = path_exists(steps.root / _TEMPLATE)
         if has_units or self._is_package_installed():
             self._disable(*(system_unit(role) for role in STOP_ORDER if role in roles))
         else:
@@ -253,7 +254,7 @@ class SystemService:
 
     def key_path(self) -> Path:
         """Return the path from which the service reads, or will read, the cluster key. Raises ConfigError."""
-        is_default = not (self._steps.root / CONFIG).exists() or self._missing_settings()
+        is_default = not path_exists(self._steps.root / CONFIG) or self._missing_settings()
         path = Path("/", KEY) if is_default else settings.key_path(self.config())
         return self._steps.root / path.relative_to("/")
 
@@ -333,10 +334,10 @@ class SystemService:
             users = (self._sudo_user, owner) if self._sudo_user is not None and owner is not None else None
             takeover.move_worker_identity(steps, Path(user_directories.state), Path(paths.SYSTEM.state), users)
         for name in (settings.TOKENS_NAME, "secrets"):
-            if Path(user_directories.config, name).exists():
+            if path_exists(Path(user_directories.config, name)):
                 steps.report("skip", f"{user_directories.config}/{name}: create these again for the service")
         path = Path(user_directories.config, paths.CONFIG_NAME)
-        if path.exists():
+        if path_exists(path):
             self._copy_cluster_settings(path)
 
     def _copy_cluster_settings(self, path: Path) -> None:
@@ -357,9 +358,9 @@ class SystemService:
         That name comes from the request, else from the settings that are taken over, else from the service's settings.
         """
         defaults = settings.Config().node
-        node = self.config().node if (self._steps.root / CONFIG).exists() else defaults
+        node = self.config().node if path_exists(self._steps.root / CONFIG) else defaults
         cluster = node.cluster
-        if user_directories is not None and (config := Path(user_directories.config, paths.CONFIG_NAME)).exists():
+        if user_directories is not None and path_exists(config := Path(user_directories.config, paths.CONFIG_NAME)):
             taken_over = settings.load(config, {}).node.cluster
             if taken_over != defaults.cluster:
                 cluster = taken_over
@@ -376,8 +377,8 @@ class SystemService:
         """
         config = self._steps.root / CONFIG
         key = config.with_name(paths.KEY_NAME)
-        has_usable_key = key.exists() and not _is_private_to_root(key)
-        if not config.exists() or has_usable_key:
+        has_usable_key = path_exists(key) and not _is_private_to_root(key)
+        if not path_exists(config) or has_usable_key:
             return {}
         return {} if settings.load(config, {}).node.key_file else {"node.key_file": f"/{KEY}"}
 
@@ -408,7 +409,7 @@ class SystemService:
         return is_overridden
 
     def _write_default_settings(self) -> None:
-        if (self._steps.root / CONFIG).exists():
+        if path_exists(self._steps.root / CONFIG):
             self._steps.report("keep", f"/{CONFIG}: these are your settings")
         else:
             self._steps.write(CONFIG, settings_file().text)
@@ -421,7 +422,7 @@ class SystemService:
         return not self._steps.is_image and self.daemons.is_running(role)
 
     def _is_package_installed(self) -> bool:
-        return (self._steps.root / _VENDOR_UNITS / "taskd@.service").exists()
+        return path_exists(self._steps.root / _VENDOR_UNITS / "taskd@.service")
 
 
 def _is_private_to_root(path: Path) -> bool:

@@ -17,6 +17,7 @@ from taskd.install.steps import InstallSteps, StepFailed
 from taskd.install.unit_files import ROLES, state_in_user_unit, user_unit
 from taskd.transport.keyring import load_keys
 from taskd.util.system import linux, paths
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.private_files import read_private, save_private
 
 STOP_TIMEOUT_S = 60.0
@@ -92,7 +93,7 @@ def move_scheduler(steps: InstallSteps, source: Path, target: Path, owner: pwd.s
     new = target / "scheduler"
     if old == new or not os.path.isdir(old):
         return
-    if new.exists():
+    if path_exists(new):
         steps.report("skip", f"the tasks in {old}, because {new} has others")
         return
     steps.report("move", f"the tasks in {old} to {new}")

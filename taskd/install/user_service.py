@@ -23,6 +23,7 @@ from taskd.install.steps import InstallSteps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
 from taskd.store.cluster_name import check_cluster_name
 from taskd.util.system import paths
+from taskd.util.system.file_status import path_exists
 
 MANAGER_TIMEOUT_S = 20.0
 POLL_S = 0.1
@@ -74,7 +75,7 @@ class UserService:
         self.daemons.check_unmasked(self._steps, request.roles)
         if not self._is_running():
             manual_state = Path(self._default_directories.state)
-            if (manual_state / "scheduler").exists() and "scheduler" not in (
+            if path_exists(manual_state / "scheduler") and "scheduler" not in (
                 *request.roles,
                 *enabled_roles(self._xdg_config),
             ):
@@ -167,7 +168,7 @@ class UserService:
         for role in roles:
             steps.remove(str(self._state / role))
         is_shared = self._is_home_shared or takeover.has_other_machines(self._default_directories)
-        if is_shared or any((self._state / role).exists() for role in ROLES):
+        if is_shared or any(path_exists(self._state / role) for role in ROLES):
             steps.report("keep", f"{self._default_directories.config}: another machine or role may need the key")
         else:
             config = settings.load()
@@ -190,7 +191,7 @@ class UserService:
         user = pwd.getpwuid(os.geteuid()).pw_name
         if self._steps.is_dry_run:
             return
-        if not Path("/var/lib/systemd/linger", user).exists():
+        if not path_exists(Path("/var/lib/systemd/linger", user)):
             self._steps.report("run", "loginctl enable-linger")
             if run_program("loginctl", "--no-ask-password", "enable-linger", user).returncode != 0:
                 raise ConfigError(

@@ -126,7 +126,7 @@ def test_task_has_same_packages_as_user_environment(client: Client, cuda: str, r
     assert _run_as_task(client, readme.command) == (manual_output, [])
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def old_setuptools(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The wheel, downloaded before other fixtures redirect pip to the tests' index."""
     directory = tmp_path_factory.mktemp("setuptools")

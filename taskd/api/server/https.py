@@ -12,6 +12,7 @@ from pathlib import Path
 
 from taskd.api.server.rate_limits import AnonymousConnections
 from taskd.errors import ConfigError
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.private_files import locked_for_update, read_private, save_private
 
 HANDSHAKE_TIMEOUT_S = 5.0
@@ -136,7 +137,7 @@ def ensure_self_signed_certificate(directory: Path) -> tuple[Path, Path]:
     certificate = directory / CERTIFICATE_NAME
     key = directory / KEY_NAME
     with locked_for_update(key):  # Daemons on one machine start concurrently and share both files.
-        if read_private(key) is None or not certificate.exists():
+        if read_private(key) is None or not path_exists(certificate):
             certificate_pem, key_pem = _make_certificate(socket.gethostname())
             # Otherwise a crash between the two writes could leave a mismatched certificate and key.
             certificate.unlink(missing_ok=True)

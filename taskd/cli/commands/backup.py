@@ -11,6 +11,7 @@ from taskd.cli.session import Session, pass_session, sibling_daemon_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import ConfigError, TaskdError
+from taskd.util.system.file_status import path_exists
 
 
 @click.command(
@@ -36,7 +37,7 @@ def backup(session: Session, file: str, *, force: bool, as_json: bool) -> None:
     # The backup is verified and then renamed into place, which would replace a symlink, pipe or device.
     if not _is_regular_or_new(file):
         raise ConfigError(f"{file!r} is not a regular file", advice="specify a file name, such as backup.tar")
-    if path.exists() and not force:
+    if path_exists(path) and not force:
         raise ConfigError(f"{path} already exists; use --force to replace it")
     partial = path.with_name(f".{path.name}.partial")
     try:
@@ -66,7 +67,7 @@ def _is_regular_or_new(file: str) -> bool:
     path = Path(file)
     if path.is_symlink():
         return False
-    return path.is_file() or not path.exists()
+    return path.is_file() or not path_exists(path)
 
 
 @click.command(

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from taskd.cli.output import plural, print_fields, print_json
+from taskd.util.system.file_status import path_exists
 
 
 @click.group("config")
@@ -33,9 +34,9 @@ def check(argument: str | None, file: str | None, as_json: bool) -> None:
     loaded = _load_settings(argument or file)
     changed = {key: value for key, value in loaded.items() if value != settings.get_setting(defaults, key)}
     if as_json:
-        print_json({"file": str(path), "exists": path.exists(), "changed": changed})
+        print_json({"file": str(path), "exists": path_exists(path), "changed": changed})
         return
-    location = str(path) if path.exists() else f"{path} (does not exist)"
+    location = str(path) if path_exists(path) else f"{path} (does not exist)"
     verb_phrase = "differs from the default" if len(changed) == 1 else "differ from the defaults"
     click.echo(f"{location}: no errors; {plural(len(changed), 'setting')} {verb_phrase}")
     print_fields([(key, _setting_text(key, value)) for key, value in changed.items()], indent="  ")

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from taskd.cli.output import size_text
 from taskd.errors import TaskdError
 from taskd.util.system import mounts, paths
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.paths import is_in_memory
 
 if TYPE_CHECKING:
@@ -143,14 +144,14 @@ def check_shared_memory(root: Path = Path("/")) -> Iterator[Finding]:
 
     This is logind's RemoveIPC setting, which is on by default. Tests override `root`.
     """
-    if not (root / "run/systemd/users").exists():
+    if not path_exists(root / "run/systemd/users"):
         return  # systemd-logind is not running.
     drop_in_dirs = (root / directory / "systemd/logind.conf.d" for directory in ("usr/lib", "run", "etc"))
     drop_ins = sorted(
         (drop_in for directory in drop_in_dirs for drop_in in directory.glob("*.conf")),
         key=lambda drop_in: drop_in.name,
     )
-    files = [file for file in (root / "etc/systemd/logind.conf", *drop_ins) if file.exists()]
+    files = [file for file in (root / "etc/systemd/logind.conf", *drop_ins) if path_exists(file)]
     values = re.findall(r"^\s*RemoveIPC\s*=\s*(\w+)", "\n".join(file.read_text() for file in files), re.MULTILINE)
     if not values or values[-1].lower() in ("yes", "true", "on", "1"):
         text = "tasks lose their shared memory when the person who submitted them logs out of this machine"

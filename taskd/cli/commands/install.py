@@ -12,6 +12,7 @@ import click
 from taskd.cli.commands.start import ROLE, Role
 from taskd.cli.output import note, sanitize
 from taskd.errors import ConfigError
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.paths import base_directories
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ def _select_service(steps: InstallSteps, *, is_removal: bool = False) -> SystemS
             return SystemService(steps, pwd.getpwuid(sudo_uid))
         return SystemService(steps, None)
     facts = collect_facts(MachineShell())
-    removes_user_service = is_removal and user_template(base_directories()).exists()
+    removes_user_service = is_removal and path_exists(user_template(base_directories()))
     if facts.scope == "system" and facts.roles and not removes_user_service:
         raise ConfigError(
             "taskd is installed as a system service on this machine: to change it, run the command with sudo"

@@ -12,6 +12,7 @@ from taskd.cli.deploy_console import interactive_fleet
 from taskd.cli.output import note, print_json
 from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
+from taskd.util.system.file_status import path_exists
 
 if TYPE_CHECKING:
     from taskd.transport.keyring import Keys
@@ -77,7 +78,7 @@ def create(path: Path) -> None:
     """Create the key of a new cluster in advance. Otherwise the first scheduler creates it."""
     from taskd.transport.tls import SchedulerKey
 
-    if path.exists():
+    if path_exists(path):
         raise ConfigError(f"{path} already exists. To replace the key of a cluster: taskd key rotate")
     new_key = SchedulerKey.generate()
     new_key.save(path)
@@ -136,7 +137,7 @@ def import_key(role: str | None, path: Path, force: bool, words: tuple[str, ...]
         keys = keys.for_workers()
     if role == "scheduler" and keys.role == "worker":
         raise ConfigError("this is a worker key; on a scheduler's machine run `taskd key show --role scheduler`")
-    had_key = path.exists()
+    had_key = path_exists(path)
     if force:
         keys.save(path, force=True)
     elif not store_key(path, keys):
@@ -177,7 +178,7 @@ def rotate(grace: float | None, is_only_here: bool, given: str | None) -> None:
     """
     from taskd.install.deploy.inventory import inventory_path
 
-    if is_only_here or given or not inventory_path().exists():
+    if is_only_here or given or not path_exists(inventory_path()):
         _rotate_file(_key_path(given), grace)
         if not is_only_here and "SUDO_USER" in os.environ:
             note("if you added machines with `taskd node add`, now run `taskd key rotate` without sudo")

@@ -7,6 +7,7 @@ from typing import Any, Literal
 import click
 
 from taskd.cli.parameters import ParsedType
+from taskd.util.system.file_status import path_exists
 
 Role = Literal["scheduler", "worker"]
 ROLES: tuple[Role, ...] = ("scheduler", "worker")
@@ -87,6 +88,6 @@ def _working_directory() -> str:
     A deployment may point such a symlink at a new release. A reload then finds the new handlers.
     """
     logical = Path(os.environ.get("PWD", ""))
-    if logical.is_absolute() and logical.exists() and logical.samefile("."):
+    if logical.is_absolute() and path_exists(logical) and logical.samefile("."):
         return str(logical)
     return str(Path.cwd())

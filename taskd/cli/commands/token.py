@@ -10,6 +10,7 @@ import click
 from taskd.cli.output import instant_text, note, print_json_lines, print_table, warn
 from taskd.cli.parameters import DURATION
 from taskd.errors import ConfigError
+from taskd.util.system.file_status import path_exists
 
 if TYPE_CHECKING:
     from taskd.api.server.tokens import Role, TokenFile
@@ -93,7 +94,7 @@ def create(
     url = (url or _default_url(settings)).rstrip("/")
     if not re.fullmatch(r"https://[^\s/\"\\]+", url):
         raise click.UsageError(f"invalid URL {url!r}: expected a URL such as https://head.lan:7711")
-    if output is not None and Path(output).exists():
+    if output is not None and path_exists(Path(output)):
         raise ConfigError(f"{output} already exists: choose another name")
 
     fingerprint = _certificate_fingerprint(settings)
@@ -124,7 +125,7 @@ def _warn_if_unusable(settings: Config) -> None:
             "HTTPS is off, so this token cannot be used yet. In taskd.toml, under [api], set listen = "
             f'[":{API_PORT_DEFAULT}"], and restart the daemon'
         )
-    elif not key_path(settings).exists():
+    elif not path_exists(key_path(settings)):
         warn(
             f"this token is for a daemon with the key {key_path(settings)}, which does not exist. If yours runs with "
             "--key-file, set TASKD_NODE_KEY_FILE to that file, and create the token again"

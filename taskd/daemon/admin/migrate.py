@@ -15,6 +15,7 @@ from taskd.store.postgres.schema import MovedBack
 from taskd.store.postgres.store import PostgresStore
 from taskd.store.sqlite import queries
 from taskd.store.sqlite.schema import open_reader
+from taskd.util.system.file_status import path_exists
 
 
 class ServerReport(NamedTuple):
@@ -54,7 +55,7 @@ def move(state_dir: Path, url: str) -> tuple[int | None, bool]:
     """
     database = state_dir / "scheduler" / DATABASE
     with contextlib.suppress(PermissionError):  # StateDirectory reports a permission error below.
-        if not database.exists():  # Check before locking, which would create an empty state directory.
+        if not path_exists(database):  # Check before locking, which would create an empty state directory.
             raise ConfigError(f"{database} does not exist: specify the scheduler's directory with --state-dir")
     try:
         state = StateDirectory(state_dir, ["scheduler"])
@@ -78,7 +79,7 @@ def move_back(state_dir: Path, url: str) -> int | None:
         new_database.unlink(missing_ok=True)  # Left over from an interrupted move.
 
         def replace_database() -> None:
-            if database.exists():
+            if path_exists(database):
                 retire_database(database)
             new_database.rename(database)
             make_durable(state.main, state_dir)
@@ -88,7 +89,7 @@ def move_back(state_dir: Path, url: str) -> int | None:
         except MovedBack:
             # Another scheduler took the tasks, so rename our stale database and start empty. A database that was never
             # moved to PostgreSQL is kept.
-            if database.exists():  # A scheduler that joined after the move has none.
+            if path_exists(database):  # A scheduler that joined after the move has none.
                 with contextlib.closing(open_reader(database)) as reader:
                     if queries.moved_to(reader) is None:
                         raise

@@ -20,6 +20,7 @@ from taskd.store.sqlite.schema import MIGRATIONS
 from taskd.transport.keyring import load_keys
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.backup_file import BackupFile, Manifest
+from taskd.util.system.file_status import path_exists
 
 DATABASE = "taskd.db"
 _SUFFIXES = ("", "-wal", "-shm", "-journal")  # The files that make up a SQLite database.
@@ -50,7 +51,7 @@ def restore(backup: Path, state_dir: Path, *, is_forced: bool, is_new_node: bool
         state = stack.enter_context(contextlib.closing(StateDirectory(state_dir, ["scheduler"])))
         directory = state.main
         database = directory / DATABASE
-        has_database = database.exists()
+        has_database = path_exists(database)
         identity = read_identity(state, time.time())
         if has_database and not is_forced:
             raise Conflict(
@@ -99,11 +100,12 @@ def restore_warnings(directory: Path, config: Config) -> list[str]:
         )
     if not any(directory.glob("files/*")):
         warnings.append("backups do not include task files: re-add schedules and resubmit tasks that use --send")
-    if config.api.listen and not tokens_path(config).exists():
+    if config.api.listen and not path_exists(tokens_path(config)):
         warnings.append(
             f"{tokens_path(config)} is missing: copy it back, or create new tokens with `taskd token create`"
         )
-    if config.api.listen and not config.api.certificate and not key_path(config).with_name(CERTIFICATE_NAME).exists():
+    generated_certificate = key_path(config).with_name(CERTIFICATE_NAME)
+    if config.api.listen and not config.api.certificate and not path_exists(generated_certificate):
         warnings.append("a new HTTPS certificate will be generated: other machines need new access files")
     return warnings
 

@@ -23,6 +23,7 @@ from taskd.install.deploy.shell import MachineFailed
 from taskd.install.unit_files import ROLES
 from taskd.install.user_service import USER_SERVICE_LIMITATIONS
 from taskd.util.system import paths, socket_group
+from taskd.util.system.file_status import path_exists
 from taskd.version import VERSION
 
 JOIN_TIMEOUT_S = 45.0
@@ -303,7 +304,7 @@ def _read_local_settings(local_machine: ManagedMachine) -> dict[str, Any]:
         values: dict[str, Any] = json.loads(local_machine.taskd("config", "show", "--json"))
         return values
     path = Path(paths.base_directories().config, paths.CONFIG_NAME)
-    config = settings.load(path if path.exists() else None, {})
+    config = settings.load(path if path_exists(path) else None, {})
     return {key: settings.get_setting(config, key) for key in settings.SETTINGS}
 
 

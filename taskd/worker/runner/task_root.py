@@ -10,6 +10,7 @@ import os
 from pathlib import Path
 
 from taskd.util.system import mounts, paths
+from taskd.util.system.file_status import path_exists
 from taskd.worker.supervisor.workdirs import remove_contents
 
 
@@ -63,7 +64,7 @@ def _migrate_task_directories(old_root: Path, root: Path) -> None:
     """
     root.mkdir(mode=0o700, exist_ok=True)
     for name in ("tasks.holders", "tasks.index", "tasks"):
-        if (old_root / name).exists() and not (root / name).exists():
+        if path_exists(old_root / name) and not path_exists(root / name):
             (old_root / name).rename(root / name)
     if remove_contents(str(old_root / "cache")):
         (old_root / "cache").rmdir()

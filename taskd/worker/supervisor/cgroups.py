@@ -20,6 +20,7 @@ import errno
 import os
 from pathlib import Path
 
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.memory import bytes_for_tasks
 from taskd.worker.supervisor.messages import ProcessLimits
 
@@ -167,12 +168,12 @@ def set_up_delegated_tree(
     except OSError as error:
         return f"no cgroups: {error.strerror}"
     current = next((line.removeprefix("0::") for line in lines if line.startswith("0::")), None)
-    if current is None or not (root / "cgroup.controllers").exists():
+    if current is None or not path_exists(root / "cgroup.controllers"):
         return "no cgroup v2 at " + str(root)
     path = root / current.strip("/")
     if path.name == _DAEMON_LEAF:  # A previous daemon moved to the leaf, and we were started in its place.
         path = path.parent
-    if not (path / "cgroup.type").exists():
+    if not path_exists(path / "cgroup.type"):
         return "taskd may not manage the machine's root cgroup"
     if path != root and not _is_marked_delegated(path):
         return f"the cgroup {path} is not delegated to taskd"

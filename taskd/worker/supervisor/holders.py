@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.files.directory_query import LastUse
+from taskd.util.system.file_status import path_exists
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
@@ -33,7 +34,7 @@ class DirectoryHolders:
     def __init__(self, path: str) -> None:
         """Load the existing holder records."""
         self._path = path
-        self._boot_id = BOOT_ID.read_text()[:8] if BOOT_ID.exists() else ""
+        self._boot_id = BOOT_ID.read_text()[:8] if path_exists(BOOT_ID) else ""
         self._holders: dict[str, _Holder] = {}  # by directory name
         self._names: dict[str, str] = {}  # directory name by attempt
         for link in Path(path).glob("*-*"):

@@ -16,6 +16,7 @@ import msgspec
 from taskd.files.eviction import Rank, StoredItem
 from taskd.files.leftover_files import DiskUsage
 from taskd.util.formats.limits import KEPT_PER_WORKER_MAX
+from taskd.util.system.file_status import path_exists
 
 Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
@@ -101,7 +102,7 @@ class OutputRetention:
         added_bytes = self._added_bytes
         indexed_names = set(self._ownership_by_name)
         names = []
-        if self.directory.exists():
+        if path_exists(self.directory):
             names = os.listdir(self.directory)
         found = []
         for name in names:

@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 from taskd.util.formats.problem import Problem
+from taskd.util.system.file_status import path_exists
 from taskd.worker.supervisor.gpus.hardware import GpuHardware
 
 GPU_GROUPS = ("render", "video")  # Tasks never get any other group, because it could grant access to more than GPUs.
@@ -65,7 +66,7 @@ def _are_prepared(hardware: GpuHardware) -> bool:
         errors = open_files(hardware.control_files, stack)
     if any(error.errno in _NOT_PREPARED_ERRNOS for error in errors):
         return False
-    return sum(path.exists() for path in hardware.card_files) >= len(hardware.numbers)
+    return sum(path_exists(path) for path in hardware.card_files) >= len(hardware.numbers)
 
 
 def _trigger_prepare_unit(hardware: GpuHardware) -> None:

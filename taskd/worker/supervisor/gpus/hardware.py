@@ -6,6 +6,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.small_files import read_or_empty
 from taskd.worker.supervisor.messages import GpuPlatform
 
@@ -80,7 +81,7 @@ def _detect_amd(root: Path) -> GpuHardware | None:
     gpus = [node for node in nodes if read_or_empty(node / "gpu_id") not in ("", "0")]
     card_files = {node: _amd_card_file(root, node) for node in gpus}
     # A container may have the files of only some GPUs, and ROCm counts only these.
-    visible = [node for node, file in card_files.items() if file is None or file.exists()]
+    visible = [node for node, file in card_files.items() if file is None or path_exists(file)]
     if visible:
         gpus = visible
 

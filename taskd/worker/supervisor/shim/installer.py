@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from taskd.files import environment_archive
 from taskd.util.formats.urls import strip_url_credentials
 from taskd.util.system import linux
+from taskd.util.system.file_status import path_exists
 from taskd.util.system.uv_program import uv_config_files, uv_variables
 from taskd.worker.supervisor.machine_check import MACHINE_ERROR, check_disk
 from taskd.worker.supervisor.shim import cached_directory
@@ -463,7 +464,7 @@ def _uv_cache_name(variables: Mapping[str, str]) -> str:
     """
     listed = Path(variables[environment_archive.ROOT_VARIABLE], environment_archive.INDEXES)
     texts = [variables.get(name, "") for name in _EXTRA_INDEX_VARIABLES]
-    if listed.exists():
+    if path_exists(listed):
         texts.append(string.Template(listed.read_text("utf-8", "replace")).safe_substitute(variables))
     for config_file in uv_config_files(variables):
         texts.append(read_if_possible(os.path.realpath(config_file), _CONFIG_BYTES_MAX).decode(errors="replace"))

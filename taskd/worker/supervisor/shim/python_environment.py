@@ -17,6 +17,7 @@ import msgspec
 
 from taskd.core.tasks.spec import LocalPackage, ProjectSpec
 from taskd.files import environment_archive
+from taskd.util.system.file_status import path_exists
 from taskd.worker.supervisor.shim import cached_directory, installed_files
 from taskd.worker.supervisor.shim.command import NotStarted
 from taskd.worker.supervisor.shim.conda_environment import CondaPrefix
@@ -165,7 +166,7 @@ class PythonEnvironment:
     def _require_same_packages(self, target: str) -> None:
         """Raise NotStarted if the index supplied an unrelated package with the same name as one of the user's."""
         path = Path(self._package_list, environment_archive.MODULES)
-        modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path.exists() else {}
+        modules = msgspec.json.decode(path.read_bytes(), type=dict[str, list[str]]) if path_exists(path) else {}
         if names := installed_files.unrelated_packages(target, modules):
             raise environment_error(
                 f"the package index and your environment have unrelated packages named {', '.join(names)}: "
@@ -237,7 +238,7 @@ class PythonEnvironment:
     def _non_isolated_paths(self) -> list[str]:
         """The paths of the local packages whose builds may import the installed packages."""
         path = Path(self._package_list, environment_archive.NOT_ISOLATED)
-        return msgspec.json.decode(path.read_bytes(), type=list[str]) if path.exists() else []
+        return msgspec.json.decode(path.read_bytes(), type=list[str]) if path_exists(path) else []
 
     def _write_requirements(self, packages: Sequence[LocalPackage]) -> str:
         """Write a requirements file for these packages and return its path."""
