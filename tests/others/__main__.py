@@ -16,15 +16,33 @@ from typing import NamedTuple
 from tests.support.cluster import cluster
 
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
+CPYTHON_TESTS = "test.test_concurrent_futures"
+CPYTHON_TESTS_RELEASE = "forky"  # The release of Debian that has this version of Python.
+CPYTHON_MODULES = ("util", "executor", "test_as_completed", "test_deadlock", "test_init", "test_process_pool",
+                   "test_shutdown", "test_wait")  # fmt: skip
+# Replaces the events of a Manager, which cannot be sent to workers.
+FILE_EVENT = """
+import os, tempfile
+class FileEvent:
+    def __init__(self):
+        self.path = os.path.join(tempfile.mkdtemp(dir=os.environ["EVENTS"]), "set")
+    def set(self):
+        open(self.path, "w").close()
+    def wait(self):
+        while not os.path.exists(self.path):
+            time.sleep(0.01)
+        return True
+"""
 PROCESSES = "inspects the standard pool's processes"
+THREADS = "inspects the standard pool's threads"
 MANAGER = "uses a Manager, which is reachable only on the local machine"
 MAPPED = "arguments are not memory-mapped"
 PRINTED = "expects the call's output locally, but it is stored with the task"
 
 
 class Suite(NamedTuple):
-    """A third-party test module. `changes` maps source text to its replacement; `skipped` maps test names to
-    reasons.
+    """A third-party test module. `changes` maps source text to its replacement; `skipped` maps regular
+    expressions for test names to reasons.
     """
 
     module: str
@@ -36,14 +54,17 @@ class Suite(NamedTuple):
 PYTEST = ("pytest", "-q", "-r", "sEf", "-p", "no:cacheprovider", "-o", "addopts=", "--timeout", "120")
 SUITES = {
     "CPython's concurrent.futures": Suite(
-        "test.test_concurrent_futures",
+        CPYTHON_TESTS,
         ("unittest", "-k", "ProcessPoolSpawn", "test_concurrent_futures"),
         {
             "class ProcessPoolSpawnMixin(ExecutorMixin):\n    executor_type = futures.ProcessPoolExecutor": (
                 "import taskd\nclass ProcessPoolSpawnMixin(ExecutorMixin):\n    executor_type = taskd.Executor"
             ),
+            "\nclass BaseTestCase(": f"{FILE_EVENT}\nclass BaseTestCase(",
+            "self.manager.Event()": "FileEvent()",
+            "from test.test_importlib.metadata.fixtures import parameterize": "parameterize = lambda *_: lambda it: it",
             "from concurrent.futures import {executor_type}": "from taskd import {executor_type}",
-            "while not self.executor._broken:": "while not self.executor._manager.broken:",
+            "if self.executor._broken:": "if self.executor._manager.broken:",
             # Logs from worker processes are not forwarded.
             "initargs=(self.log_queue,)": "initargs=()",
             "with self._assert_logged('ValueError: error in initializer'):": "with contextlib.nullcontext():",
@@ -51,10 +72,12 @@ SUITES = {
         {
             **dict.fromkeys(("test_processes_terminate", "test_killed_child", "test_saturation"), PROCESSES),
             **dict.fromkeys(("test_idle_process_reuse_one", "test_idle_process_reuse_multiple"), PROCESSES),
-            "test_shutdown_deadlock_pickle": "inspects the standard pool's thread",
-            "test_max_tasks_per_child": "max_tasks_per_child is not supported",
-            "test_max_tasks_per_child_defaults_to_spawn_context": "max_tasks_per_child is not supported",
-            "test_max_tasks_early_shutdown": "max_tasks_per_child is not supported",
+            "test_broken_process_pool_traceback": PROCESSES,
+            "test_shutdown_deadlock_pickle": THREADS,
+            "test_python_finalization_error": THREADS,
+            r"test_\w*max_tasks\w*": "max_tasks_per_child is not supported",
+            r"test_failed_worker_replacement\w*": "max_tasks_per_child is not supported",
+            r"test_(terminate|kill|force_shutdown)_workers\w*": "terminate_workers and kill_workers are not supported",
             "test_ressources_gced_in_workers": MANAGER,
             "test_interpreter_shutdown": PRINTED,
             "test_hang_gh83386": PRINTED,
@@ -110,18 +133,28 @@ SUITES = {
 
 
 def read_source(module: str, directory: Path) -> str:
-    """Return the source of a test module. Debian ships CPython's tests in a separate package."""
+    """Return the source of a test module."""
+    if module == CPYTHON_TESTS:
+        return download_cpython_tests(directory)
     package, _, name = module.rpartition(".")
     spec = importlib.util.find_spec(package)
     if spec is None or not spec.submodule_search_locations:
         sys.exit(f"{package} is not installed: run make test-others")
-    path = Path(spec.submodule_search_locations[0], f"{name}.py")
-    if not path.exists():
-        package = f"libpython{VERSION}-testsuite"
-        subprocess.run(["apt-get", "download", "-q", package], cwd=directory, check=True)
-        subprocess.run(["dpkg-deb", "-x", *directory.glob("*.deb"), "debian"], cwd=directory, check=True)
-        path = directory / f"debian/usr/lib/python{VERSION}/test/{name}.py"
-    return path.read_text()
+    return Path(spec.submodule_search_locations[0], f"{name}.py").read_text()
+
+
+def download_cpython_tests(directory: Path) -> str:
+    """Return CPython's process pool tests as one module. Most builds omit them, so they come from a Debian package."""
+    (directory / "lists").mkdir()
+    (directory / "sources.list").write_text(f"deb http://deb.debian.org/debian {CPYTHON_TESTS_RELEASE} main\n")
+    settings = {"Etc::SourceList": "sources.list", "Etc::SourceParts": "none", "State::Lists": "lists", "Cache": "."}
+    apt = ["apt-get", "-qq", *(f"--option=Dir::{name}={directory / path}" for name, path in settings.items())]
+    subprocess.run([*apt, "update"], check=True)
+    subprocess.run([*apt, "download", f"libpython{VERSION}-testsuite"], cwd=directory, check=True)
+    subprocess.run(["dpkg-deb", "-x", *directory.glob("*.deb"), "debian"], cwd=directory, check=True)
+    package = directory / f"debian/usr/lib/python{VERSION}" / CPYTHON_TESTS.replace(".", "/")
+    text = "".join((package / f"{name}.py").read_text() for name in CPYTHON_MODULES)
+    return re.sub(r"(?m)^from \.\w+ import (\([^)]*\)|.*)", "", text)
 
 
 def patch_source(text: str, suite: Suite) -> str:
@@ -154,10 +187,11 @@ def main(keywords: list[str]) -> int:
         cluster(Path(directory), env={"TASKD_WORKER_SLOTS": "2"}) as local_cluster,
     ):
         environment = {**os.environ, "TASKD_SOCKET": str(local_cluster.head.socket), "PYTHONSAFEPATH": ""}
+        environment["EVENTS"] = directory
         for title, suite in SUITES.items():
             if keywords and not any(keyword in title for keyword in keywords):
                 continue
-            print(f"\n{title}: {len(suite.skipped)} tests skipped", flush=True)
+            print(f"\n{title}: {len(suite.skipped)} test patterns skipped", flush=True)
             project = Path(directory, suite.module)
             project.mkdir()
             if not run_suite(suite, project, environment):

@@ -204,6 +204,8 @@ class Executor(futures.Executor):
         self._check_usable()
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
+        if buffersize is not None and not isinstance(buffersize, int):
+            raise TypeError("buffersize must be an integer or None")
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
         if self._batch_size and chunksize not in (None, self._batch_size):
