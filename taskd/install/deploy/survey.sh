@@ -1,5 +1,5 @@
 # Prints facts about this machine for survey.py, and changes nothing. It needs only a POSIX shell and standard tools.
-# The caller sets $python, such as python3.11, and $caller, its own hostname.
+# The caller sets $python, such as python3.14, and $caller, its own hostname.
 
 fact() { printf 'taskd-fact %s=%s\n' "$1" "$2"; }
 free_kib() {
