@@ -75,7 +75,7 @@ ROUTES: tuple[Route, ...] = (
         "GET", "/v1/tasks", tasks.list_tasks, "List tasks, newest first", {JSON: (t.TaskPage,)},
         (tasks.STATE, tasks.QUEUE, tasks.TYPE, tasks.LABEL, tasks.OWNER, tasks.NAME, tasks.IN, tasks.CURSOR,
          tasks.LIMIT, tasks.SEARCH_TIME, tasks.TICK, tasks.ENDED_WITHIN, tasks.ARRAYS),
-        reads=selection.reads_any_task, allows_restricted=True,
+        errors=_TASK_ERRORS, reads=selection.reads_any_task, allows_restricted=True,
     ),
     Route(
         "POST", "/v1/tasks/plan", tasks.plan,
