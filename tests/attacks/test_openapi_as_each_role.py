@@ -23,6 +23,9 @@ from tests.support.cluster import LOOPBACK, Daemon, free_port
 if TYPE_CHECKING:
     from schemathesis import Case  # Imported lazily elsewhere, because the import takes a second or two.
 
+# Hypothesis infers this from a reference count that is lower since Python 3.14, when schemathesis first sets it up.
+pytestmark = pytest.mark.filterwarnings("ignore:It looks like `register_random` was passed an object")
+
 ROLES = ("admin", "user", "read-only", "nobody")
 EXAMPLES = 5  # Per operation, role and generation mode.
 TIMEOUT_S = 20.0

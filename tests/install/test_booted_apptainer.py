@@ -87,7 +87,7 @@ def machine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Machine]:
         booted.run("mkdir /nas && PATH=/usr/local/bin:$PATH apptainer build /nas/cfd.sif /mnt/image")
         booted.run("install -D --mode=644 -t /etc/systemd/system/taskd-tasks.service.d /mnt/override.conf")
         booted.run("cat /mnt/software.toml >> /etc/taskd/taskd.toml")
-        booted.run("install --mode=644 /mnt/training.py /opt/taskd/lib/python3.11/site-packages")
+        booted.run("install --mode=644 /mnt/training.py /opt/taskd/lib/python3.*/site-packages")
         booted.run("""sed -i 's/^#handlers = .*/handlers = ["training"]/' /etc/taskd/taskd.toml""")
         booted.run("systemctl daemon-reload && systemctl restart taskd-tasks taskd@worker")
         yield booted

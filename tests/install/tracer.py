@@ -11,6 +11,7 @@ import struct
 import sys
 
 PTRACE_SEIZE = 0x4206
+PIDFD_OPEN = 434  # conda's Python has no os.pidfd_open.
 PIDFD_GETFD = 438
 PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}[os.uname().machine]
 # struct perf_event_attr for the task-clock software counter, excluding kernel time.
@@ -24,7 +25,7 @@ def permitted_methods(pid: int) -> list[str]:
     byte = struct.pack("PN", 0, 1)
     calls = {
         "ptrace": (libc.ptrace, PTRACE_SEIZE, pid, 0, 0),
-        "pidfd_getfd": (libc.syscall, PIDFD_GETFD, os.pidfd_open(pid), 0, 0),
+        "pidfd_getfd": (libc.syscall, PIDFD_GETFD, libc.syscall(PIDFD_OPEN, pid, 0), 0, 0),
         "process_vm_readv": (libc.process_vm_readv, pid, byte, 1, byte, 1, 0),
         "process_vm_writev": (libc.process_vm_writev, pid, byte, 1, byte, 1, 0),
         "mem": (libc.open, f"/proc/{pid}/mem".encode(), os.O_RDONLY),

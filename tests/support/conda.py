@@ -22,18 +22,15 @@ def conda_python(version: str, architecture: str = "x86_64") -> Path:
         if (prefix / "complete").exists():
             return prefix
         shutil.rmtree(prefix, ignore_errors=True)
-        platform = "linux-64" if architecture == "x86_64" else f"linux-{architecture}"
-        options = ["--quiet", "--yes", "--root-prefix", prefix.with_name("mamba"), "--platform", platform]
-        command = [
-            "micromamba",
-            "create",
-            *options,
-            "--prefix",
-            prefix,
-            "--channel",
-            "conda-forge",
-            f"python={version}",
-        ]
-        subprocess.run(list(map(str, command)), stdout=sys.stderr, timeout=TIMEOUT_S, check=True)
+        install_conda_python(version, architecture, prefix, seen_as=prefix)
         (prefix / "complete").touch()
     return prefix
+
+
+def install_conda_python(version: str, architecture: str, prefix: Path, *, seen_as: Path) -> None:
+    """Install Python into `prefix`, for processes that see this directory at `seen_as`."""
+    platform = "linux-64" if architecture == "x86_64" else f"linux-{architecture}"
+    options = ["--quiet", "--yes", f"--root-prefix={cache_directory() / 'mamba'}", f"--platform={platform}"]
+    options += [f"--prefix={prefix}", f"--relocate-prefix={seen_as}", "--channel=conda-forge"]
+    command = ["micromamba", "create", *options, f"python={version}"]
+    subprocess.run(command, stdout=sys.stderr, timeout=TIMEOUT_S, check=True)

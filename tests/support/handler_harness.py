@@ -1,5 +1,6 @@
 """Test harness for a handler pool: starts calls, records their events and waits for them."""
 
+import os
 import pwd
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from taskd.protocol.messages import AttemptKey
 from taskd.worker.runner.base import WorkerContext
 from taskd.worker.runner.handlers.child import Child
 from taskd.worker.runner.handlers.pool import HandlerPool
+from tests.support.conda import conda_python, conda_skip_reason
 from tests.support.runner_harness import (
     USER,
     AttemptRecorder,
@@ -31,7 +33,6 @@ from tests.support.runner_harness import (
 )
 
 MODULES = Path(__file__).parents[1] / "worker/runner/modules"
-SYSTEM_PYTHON = "/usr/bin/python3"
 
 
 class HandlerHarness(AttemptRecorder):
@@ -141,14 +142,13 @@ def world_executable_python() -> Iterator[None]:
     if _can_run(sys.executable):
         yield
         return
+    if reason := conda_skip_reason():
+        pytest.skip(f"user {USER} cannot run {sys.executable}, and {reason}")
+    version = sysconfig.get_python_version()
+    python = conda_python(version, os.uname().machine) / "bin/python3"
     with traversable_directory() as directory, pytest.MonkeyPatch.context() as patch:
-        completed = subprocess.run(
-            [SYSTEM_PYTHON, "-m", "venv", "--without-pip", directory / "venv"], capture_output=True, check=False
-        )
-        python_name = f"python{sys.version_info.major}.{sys.version_info.minor}"
-        packages = directory / "venv" / "lib" / python_name / "site-packages"
-        if completed.returncode != 0 or not packages.is_dir():
-            pytest.skip(f"user {USER} can run neither {sys.executable} nor another {python_name}")
+        subprocess.run([python, "-m", "venv", "--without-pip", directory / "venv"], check=True)
+        packages = directory / f"venv/lib/python{version}/site-packages"
         (packages / "ours.pth").write_text(f"{sysconfig.get_path('purelib')}\n{MODULES.parents[3]}\n")
         directory.chmod(0o755)
         if not _can_run(str(directory / "venv/bin/python")):

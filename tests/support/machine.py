@@ -16,7 +16,7 @@ from pathlib import Path
 from taskd.install.deploy.machine_facts import PYTHON_VERSION
 from taskd.worker.supervisor.process_tree import read_name
 from tests.support.cache import cache_directory, cache_lock
-from tests.support.conda import conda_python, conda_skip_reason
+from tests.support.conda import conda_skip_reason, install_conda_python
 from tests.support.runner_harness import descendants
 
 SUITE = "bookworm"
@@ -74,7 +74,8 @@ def _bootstrap(root: Path, packages: str, suite: str) -> Path | str:
 def _install_python(root: Path) -> None:
     """Install conda-forge's build as the system Python, because Debian's is too old for taskd."""
     prefix = root / PYTHON_PREFIX.relative_to("/")
-    subprocess.run(["cp", "--archive", conda_python(PYTHON_VERSION, os.uname().machine), prefix], check=True)
+    with cache_lock("conda"):
+        install_conda_python(PYTHON_VERSION, os.uname().machine, prefix, seen_as=PYTHON_PREFIX)
     for name in ("python3", f"python{PYTHON_VERSION}"):
         (root / "usr/bin" / name).unlink(missing_ok=True)  # Some packages, such as gdb, depend on Debian's.
         (root / "usr/bin" / name).symlink_to(PYTHON_PREFIX / "bin" / name)

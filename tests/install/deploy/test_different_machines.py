@@ -131,7 +131,8 @@ def test_one_node_add_command_sets_up_machines_with_different_os_releases(lab: L
 def test_sweep_with_files_runs_on_all_machines_with_their_system_python(lab: Lab) -> None:
     script = 'cat input > "$1"; python3 -c "import sys; print(sys.version_info[1])" >> "$1" || echo none >> "$1"'
     lab.anna(f"mkdir sweep && cd sweep && echo sent > input && echo {shlex.quote(script)} > run.sh")
-    for name, python in zip(NAMES, ["11", "11", "13", "none", "9"], strict=True):
+    minor = PYTHON_VERSION.partition(".")[2]
+    for name, python in zip(NAMES, [minor, minor, "13", "none", "9"], strict=True):
         options = f"--each n=1-3 --constraint node={name} --send input --send run.sh --fetch 'lab*' --wait"
         lab.anna(f"cd sweep && taskd submit {options} -- sh run.sh {name}-{{n}}")
         assert lab.anna(f"cat sweep/{name}-*").split() == ["sent", python] * 3
@@ -147,7 +148,7 @@ def test_projects_and_executors_work_on_all_machines(lab: Lab) -> None:
         assert lab.anna(f"cd project && taskd run --project --constraint node={name} -- {command}") == "1.0"
         headers = "python -c 'import sysconfig; print(sysconfig.get_config_var(\"INCLUDEPY\"))' 2>/dev/null"
         directory = lab.anna(f"cd project && taskd run --project --constraint node={name} -- {headers}")
-        lab[int(name[-1])].run(f"test -d {directory} || test {directory} = /usr/include/python3.11")
+        lab[int(name[-1])].run(f"test -d {directory}")
         call = f"taskd.Executor(constraints=['node={name}']).submit(socket.gethostname)"
         program = f"import socket, taskd; print({call}.result())"
         assert lab.anna(f".local/share/uv/tools/*/bin/python -c {shlex.quote(program)}") == name
