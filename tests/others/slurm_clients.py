@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import urllib.error
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -269,8 +270,12 @@ def test_jupyterhub_starts_and_stops_a_server(user: User) -> None:
 
     def is_hub_ready() -> bool:
         assert hub.poll() is None
-        with suppress(OSError):
+        try:
             return "version" in hub_request("GET", "/hub/api/")
+        except urllib.error.HTTPError as error:
+            error.close()
+        except OSError:
+            pass
         return False
 
     def settled_servers() -> Any:

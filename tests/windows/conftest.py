@@ -73,7 +73,8 @@ def wine_environment() -> dict[str, str]:
         "LC_ALL": "C.UTF-8",
         "WINEPREFIX": str(CACHE_DIR / "prefix"),
         "WINEDEBUG": "-all",
-        "WINEDLLOVERRIDES": "mscoree,mshtml=",  # Otherwise Wine offers to download .NET and a browser.
+        # Otherwise Wine offers to download .NET and a browser, and crashes in the WMI queries of `platform`.
+        "WINEDLLOVERRIDES": "mscoree,mshtml,wbemprox=",
     }
 
 

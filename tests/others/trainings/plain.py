@@ -26,7 +26,9 @@ if os.path.exists("ckpt/last.pt"):
 os.makedirs("ckpt", exist_ok=True)
 for epoch in range(first_epoch, EPOCHS):
     torch.manual_seed(epoch)
-    batches = iter(torch.utils.data.DataLoader(data, batch_size=16, shuffle=True, num_workers=1))
+    batches = iter(
+        torch.utils.data.DataLoader(data, batch_size=16, shuffle=True, num_workers=1, multiprocessing_context="fork")
+    )
     pace.begin(epoch)
     for inputs, targets in batches:
         optimizer.zero_grad()

@@ -34,6 +34,8 @@ trainer = lightning.Trainer(
     log_every_n_steps=1,
     enable_progress_bar=False,
 )
-loader = torch.utils.data.DataLoader(data, batch_size=16, num_workers=1, persistent_workers=True)
+loader = torch.utils.data.DataLoader(
+    data, batch_size=16, num_workers=1, multiprocessing_context="fork", persistent_workers=True
+)
 trainer.fit(model, loader, ckpt_path="last")
 print("result", hashlib.sha256(model.layers[0].weight.detach().numpy().tobytes()).hexdigest())
