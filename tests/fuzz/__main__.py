@@ -40,7 +40,7 @@ def run(seed: int, count: int, jobs: int = 1) -> FuzzCounters:
     """Run consecutive seeds starting at `seed` until `count` frames have been fed."""
     if jobs == 1:
         return _sum_counters(map(run_seed, range(seed, seed + count)), count)
-    with multiprocessing.Pool(jobs) as pool:
+    with multiprocessing.get_context("fork").Pool(jobs) as pool:  # A fork server cannot import a package's __main__.
         return _sum_counters(pool.imap_unordered(run_seed, range(seed, seed + count), chunksize=4), count)
 
 
