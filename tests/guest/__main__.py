@@ -35,7 +35,7 @@ SKIPPED = 77  # Exit code if the guest cannot run here.
 # Only what the tests and taskd's runners import; other development dependencies would bloat the initramfs.
 PACKAGES = ("msgspec", "click", "pytest", "_pytest", "pluggy", "iniconfig", "packaging", "pytest_asyncio", "pygments",
             "typing_extensions.py", "uvloop", "blake3", "py.py")  # fmt: skip
-UNNEEDED = ("test", "idlelib", "tkinter", "lib2to3", "ensurepip", "turtledemo", "site-packages")
+UNNEEDED = ("test", "idlelib", "tkinter", "ensurepip", "turtledemo", "site-packages")
 # The Debian users and groups that the tests use.
 USERS = "root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/sh\n"
 GROUPS = "root:x:0:\nnogroup:x:65534:\n"
@@ -157,7 +157,7 @@ def _build_initramfs(directory: Path, busybox: str) -> Path:
 def _add_python(root: Path) -> str:
     """Copy this Python and its shared libraries to the same paths under `root`, and return the interpreter's path."""
     python = Path(sys.executable).resolve()
-    stdlib = Path(sysconfig.get_path("stdlib"))
+    stdlib = Path(sysconfig.get_path("stdlib")).resolve()
     packages = Path(sysconfig.get_path("purelib"))
     _copy(python, root)
     shutil.copytree(
@@ -177,11 +177,12 @@ def _add_python(root: Path) -> str:
         if not metadata.name.startswith(("pytest_xdist", "pytest_timeout")):
             shutil.copytree(metadata, target / metadata.name)
     (target / "taskd.pth").write_text("/taskd\n")
-    libraries = {python, *_guest_path(root, stdlib).rglob("*.so*"), *target.rglob("*.so*")}
+    # Inspect the originals of the standard modules, because they may find their libraries by a relative RPATH.
+    libraries = {python, *stdlib.glob("lib-dynload/*.so"), *target.rglob("*.so*")}
     for library in libraries:
         for needed in re.findall(r"(?:=> )?(/\S+) \(0x", _output("ldd", str(library))):
-            if not _guest_path(root, Path(needed)).exists():
-                _copy(Path(needed), root)
+            if not _guest_path(root, path := Path(os.path.normpath(needed))).exists():
+                _copy(path, root)
     return str(python)
 
 
