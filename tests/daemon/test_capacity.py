@@ -18,7 +18,7 @@ from taskd.util.system.user_directory import UserDirectory
 from taskd.worker.runner.base import WorkerContext
 
 MIB = 1 << 20
-TASK_MEMORY_BYTES = (1024 - 320) * MIB - 1024 * MIB // 20
+TASK_MEMORY_BYTES = (1024 - 384) * MIB - 1024 * MIB // 20
 AFFINITY = len(os.sched_getaffinity(0))
 
 
