@@ -34,6 +34,17 @@ with taskd.Executor(python=sys.executable) as pool:
     results = [pool.submit(scale, *arguments).result() for arguments in ([], [MISSING], [2.5])]
 print(json.dumps([results[0] is MISSING, results[1] is MISSING, results[2]]))
 """
+START_METHOD_PROGRAM = """
+import json, multiprocessing, sys, taskd
+
+def choose(method):
+    multiprocessing.set_start_method(method)
+    with multiprocessing.Pool(1) as inner:
+        return multiprocessing.get_start_method(), inner.apply(abs, [-3])
+
+with taskd.Executor(python=sys.executable) as pool:
+    print(json.dumps(pool.submit(choose, "spawn").result()))
+"""
 
 
 def run(cluster: Cluster, *arguments: object) -> Any:
@@ -61,6 +72,11 @@ def test_main_program_can_use_lazy_imports_and_sentinels(shared: Cluster, tmp_pa
     (tmp_path / "units.py").write_text("FACTOR = 3")
     (tmp_path / "main.py").write_text(LAZY_PROGRAM)
     assert run(shared, tmp_path / "main.py") == [True, True, 6]
+
+
+def test_call_can_choose_its_start_method(shared: Cluster, tmp_path: Path):
+    (tmp_path / "main.py").write_text(START_METHOD_PROGRAM)
+    assert run(shared, tmp_path / "main.py") == ["spawn", 3]
 
 
 def test_calls_see_globals_and_functions_redefined_between_submissions(shared: Cluster):

@@ -117,7 +117,9 @@ class Process:
                 f"{socket.gethostname()}, which is Python {version}: move them to a module, or use the same version"
             )
         # With any other start method, a nested pool would have to import the main program, which is not here.
-        multiprocessing.set_start_method("fork", force=True)
+        # Only the default changes: after `set_start_method`, a call could no longer choose its own method.
+        context: Any = multiprocessing.context._default_context
+        context._default_context = multiprocessing.get_context("fork")
         sys.path[:0] = map(os.path.abspath, params.get("path", ()))
         if params.get("send") or os.path.realpath(params.get("directory", ".")) != os.getcwd():
             self._expected_files = {*os.listdir(), "__pycache__"}
