@@ -12,6 +12,12 @@ from pathlib import Path
 from typing import Annotated, Any
 from taskd import Client, Executor, task
 """
+SINGLETON = """
+class Unset:
+    def __reduce__(self):
+        return "UNSET"
+UNSET = Unset()
+"""
 EXECUTOR = {
     "Executor with fetch": Case(
         "Executor(fetch=['m'])",
@@ -68,6 +74,11 @@ EXECUTOR = {
         "Path('f').touch(); Executor(send=['f'], cwd='/')",
         r"either `(\w+)` or `cwd`",
         "Executor(ADVICE=['f']).submit(os.stat, 'f').result()",
+    ),
+    "object pickled by its name in the main program": Case(
+        f"{SINGLETON}Executor().submit(repr, UNSET).result()",
+        "move it to a module",
+        f"Path('unset.py').write_text({SINGLETON!r})\nfrom unset import UNSET\nExecutor().submit(repr, UNSET).result()",
     ),
     "unpicklable variable": Case(
         "items = (n for n in [7]); Executor().submit(lambda: next(items)).result()",
