@@ -106,6 +106,24 @@ async def test_processes_that_crash_on_startup_are_restarted_with_backoff(
         assert await harness.result("mood") == "good"
 
 
+async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+    async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
+        bad = harness.context.socket + ".bad"
+        os.mkfifo(bad)
+        await harness.run("crash")
+        assert (await harness.run("mood")).outcome is Outcome.SPAWN_FAILED
+        os.unlink(bad)
+        await harness.wait_for_full_pool()
+
+        napping = harness.start("nap")
+        await harness.wait_started(napping)
+        harness.pool.terminate(napping)
+        assert await harness.result("mood") == "good"
+
+
 async def test_handler_corrupting_pipes_fails_only_its_attempt(harness: HandlerHarness) -> None:
     finished = await harness.run("scribble")
     assert (finished.outcome, finished.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)

@@ -64,8 +64,11 @@ class ProcessManager:
 
     @property
     def is_crash_looping(self) -> bool:
-        """Whether no process accepts calls and starting one keeps failing."""
-        return self._failed_start_count >= FAILURES_MAX and not any(child.can_accept_calls for child in self.children)
+        """Whether no process has loaded the modules, and starting one keeps failing.
+
+        A process that is being replaced counts too, because only its exit resets the number of failed starts.
+        """
+        return self._failed_start_count >= FAILURES_MAX and not any(child.is_ready for child in self.children)
 
     @property
     def has_no_usable_code(self) -> bool:

@@ -1,6 +1,7 @@
 """A module whose import terminates the process while the file $TASKD_SOCKET.bad exists."""
 
 import os
+import time
 
 from taskd import task
 
@@ -16,3 +17,8 @@ def mood() -> str:
 @task("crash")
 def crash() -> None:
     os._exit(1)
+
+
+@task("nap")
+def nap() -> None:
+    time.sleep(1000)
