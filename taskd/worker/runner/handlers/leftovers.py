@@ -110,9 +110,10 @@ class LeftoverProcesses:
     def _list_candidates(self) -> set[int]:
         """Return the leftover processes, including zombies. Process pool workers and helpers become exempt."""
         if pids := self._children_and_orphans() - self._exempt_pids:
-            self._exempt_pids |= pids & _context_children()
+            children = _multiprocessing_children()
+            self._exempt_pids |= pids & _context_children(children)
             # A child of the fork server has the same command line as the server.
-            self._exempt_pids |= set(filter(_is_helper, pids - _multiprocessing_children().keys()))
+            self._exempt_pids |= set(filter(_is_helper, pids - children.keys()))
         return pids - self._exempt_pids
 
     def _children_and_orphans(self) -> set[int]:
@@ -218,12 +219,11 @@ def _pool_workers() -> set[int]:
     return pids
 
 
-def _context_children() -> set[int]:
+def _context_children(children: dict[int, BaseProcess]) -> set[int]:
     """Return the PIDs of the children that have a context's process class instead of `multiprocessing.Process`.
 
     Libraries start their workers this way, so these may outlive a call without counting as leftover processes.
     """
-    children = _multiprocessing_children()
     return {pid for pid, child in children.items() if not isinstance(child, sys.modules["multiprocessing"].Process)}
 
 
