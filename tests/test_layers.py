@@ -1,6 +1,7 @@
 """Enforces the architecture's import rules by static analysis."""
 
 import ast
+import re
 import subprocess
 import sys
 from collections import defaultdict
@@ -258,10 +259,11 @@ def test_no_module_uses_stdlib_functions_missing_from_conda_python():
 
 
 def test_code_that_manages_state_does_not_take_an_unreadable_file_for_a_missing_one():
-    """Path.exists returns False for every error. Use `path_exists` from taskd/util/system/file_status.py."""
+    """The file tests of Path return False for every error. Use those in taskd/util/system/file_status.py."""
     packages = ("taskd.api.", "taskd.cli.", "taskd.daemon.", "taskd.fileserver.", "taskd.install.", "taskd.worker.")
     managers = [path for path in MODULES if name_of(path).startswith(packages)]
-    assert [name_of(path) for path in managers if ".exists()" in path.read_text()] == []
+    file_test = re.compile(r"\.(exists|is_file|is_dir|is_socket|is_symlink)\(\)")
+    assert [name_of(path) for path in managers if file_test.search(path.read_text())] == []
 
 
 def find_cycle(sources: dict[str, str]) -> list[str]:

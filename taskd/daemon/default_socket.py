@@ -14,7 +14,7 @@ from pathlib import Path
 from taskd.util.formats.problem import Problem
 from taskd.util.system import paths
 from taskd.util.system.dedicated_thread import run_in_new_thread
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_socket, path_is_symlink
 
 CHECK_S = 1.0  # After a scheduler crash, the default path is dead for at most this long.
 
@@ -80,8 +80,8 @@ def _set_link(link: Path, target: str | None) -> None:
 
     Only a symlink or a dead socket is replaced, never another file. Raises OSError.
     """
-    if path_exists(link) and not link.is_symlink():
-        if not link.is_socket():
+    if path_exists(link) and not path_is_symlink(link):
+        if not path_is_socket(link):
             raise FileExistsError(f"{link.name} exists, but is not a socket or a symlink")
         if paths.is_listening(str(link)):
             return  # A daemon with both roles, or with this path in its settings, listens there.
@@ -89,7 +89,7 @@ def _set_link(link: Path, target: str | None) -> None:
         link.unlink(missing_ok=True)
         return
     name = os.path.basename(target)  # Relative, so that the link also works where a container mounts the directory.
-    if link.is_symlink() and os.readlink(link) == name:
+    if path_is_symlink(link) and os.readlink(link) == name:
         return
     temporary = link.with_name(f".{link.name}.{threading.get_native_id()}")
     temporary.unlink(missing_ok=True)

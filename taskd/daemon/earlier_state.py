@@ -19,7 +19,7 @@ from taskd.daemon.logs import log
 from taskd.errors import ConfigError
 from taskd.protocol.messages import Role
 from taskd.util.system import paths
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_file
 from taskd.util.system.small_files import read_or_empty
 
 MACHINE_ID_FILE = Path("/etc/machine-id")
@@ -59,7 +59,7 @@ def record_machine_id(path: Path) -> None:
 def _has_state(directory: Path, roles: Sequence[Role]) -> bool:
     """Whether a daemon with one of these roles has run in this directory."""
     has_identity = any(read_or_empty(directory / role / paths.IDENTITY_NAME) for role in _ROLES)
-    return has_identity and any((directory / role / LOCK_NAME).is_file() for role in roles)
+    return has_identity and any(path_is_file(directory / role / LOCK_NAME) for role in roles)
 
 
 def _belongs_to_other_machine(directory: Path) -> bool:

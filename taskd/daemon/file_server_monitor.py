@@ -36,6 +36,7 @@ from taskd.store.base import Store
 from taskd.transport.mesh import Mesh
 from taskd.util.formats.problem import Problem
 from taskd.util.system import paths, subprograms
+from taskd.util.system.file_status import path_is_socket, path_is_symlink
 from taskd.util.system.hangs import HangDetector
 from taskd.util.system.private_files import read_private, save_private
 
@@ -75,7 +76,7 @@ class FileServerMonitor:
         mode = 0o666 if "worker" in node.roles else config.api.socket_mode
         self.socket = paths.files_socket(api_socket)
         path = Path(self.socket)
-        if path.is_socket() or path.is_symlink():
+        if path_is_socket(path) or path_is_symlink(path):
             # A dead daemon's file server may still be listening here. Unlinking is safe because we hold the API
             # socket's lock.
             path.unlink()

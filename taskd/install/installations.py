@@ -11,7 +11,7 @@ import re
 from pathlib import Path
 
 from taskd.install.steps import InstallSteps
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_dir, path_is_symlink
 
 SYSTEM_PROGRAMS = Path("/usr/local/lib/taskd")
 SYSTEM_COMMAND = Path("/usr/local/bin/taskd")
@@ -43,7 +43,7 @@ def link_command(steps: InstallSteps, programs: Path, command: Path, executable:
     """
     if steps.is_image:
         return
-    is_our_link = command.is_symlink() and command.readlink().is_relative_to(programs)
+    is_our_link = path_is_symlink(command) and command.readlink().is_relative_to(programs)
     if executable is None:
         if is_our_link:
             steps.remove(str(command))
@@ -74,7 +74,7 @@ def _remove(steps: InstallSteps, programs: Path, installations: list[Path]) -> N
         return
     for installation in installations:
         steps.remove(str(installation))
-    if programs.is_dir() and not any(programs.iterdir()):
+    if path_is_dir(programs) and not any(programs.iterdir()):
         steps.remove(str(programs))
 
 

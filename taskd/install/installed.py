@@ -7,6 +7,7 @@ from taskd.install.takeover import user_template
 from taskd.install.unit_files import ROLES, program_in_unit, state_in_user_unit, system_unit
 from taskd.install.user_service import enabled_roles
 from taskd.util.system import paths
+from taskd.util.system.file_status import path_is_symlink
 
 
 def system_service(root: Path = Path("/")) -> paths.BaseDirectories | None:
@@ -19,7 +20,7 @@ def system_service(root: Path = Path("/")) -> paths.BaseDirectories | None:
 def system_roles(root: Path) -> list[str]:
     """Return the system service's roles that are enabled at boot."""
     wants_directories = list((root / "etc/systemd/system").glob("*.wants"))
-    return [role for role in ROLES if any((wants / system_unit(role)).is_symlink() for wants in wants_directories)]
+    return [role for role in ROLES if any(path_is_symlink(wants / system_unit(role)) for wants in wants_directories)]
 
 
 def system_program(root: Path) -> list[str]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from taskd.install.installations import CURRENT, installation_containing
 from taskd.install.unit_files import PROGRAM
 from taskd.util.system import subprograms
+from taskd.util.system.file_status import path_is_file, path_is_symlink
 
 _PACKAGE_DIRECTORY = "/usr/lib/taskd"
 
@@ -33,7 +34,7 @@ def canonical_program_path(path: str, programs: Path) -> str:
         return PROGRAM
     if (installation := installation_containing(path, programs)) is not None:
         return str(installation / "taskd")
-    if current.is_symlink() and real == Path(os.path.realpath(current)):
+    if path_is_symlink(current) and real == Path(os.path.realpath(current)):
         return str(current.readlink())
     return path
 
@@ -47,6 +48,6 @@ def command_link_target(program: Sequence[str]) -> str | None:
     if len(program) == 1:
         return None if program[0] == PROGRAM else program[0]
     script = Path(sysconfig.get_path("scripts"), "taskd")
-    if script.is_file() and not script.is_symlink():
+    if path_is_file(script) and not path_is_symlink(script):
         return str(script)
     return None

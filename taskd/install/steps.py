@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from taskd.errors import ConfigError, TaskdError
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_dir, path_is_symlink
 
 COMMAND_TIMEOUT_S = 150.0  # `systemctl start` waits until the daemon is ready, 90 s at most.
 _BOOTED = Path("/run/systemd/system")  # The path that sd_booted(3) checks.
@@ -65,7 +65,7 @@ class InstallSteps:
 
     def link(self, path: Path, target: Path) -> None:
         """Atomically create or replace a symlink."""
-        if path.is_symlink() and path.readlink() == target:
+        if path_is_symlink(path) and path.readlink() == target:
             self.report("keep", f"{path}: unchanged")
             return
         if not self.is_dry_run:
@@ -82,9 +82,9 @@ class InstallSteps:
     def remove(self, name: str) -> bool:
         """Remove a file, symlink or directory. Returns whether it existed."""
         path = self._path(name)
-        if not path_exists(path) and not path.is_symlink():
+        if not path_exists(path) and not path_is_symlink(path):
             return False
-        if not self.is_dry_run and path.is_dir() and not path.is_symlink():
+        if not self.is_dry_run and path_is_dir(path) and not path_is_symlink(path):
             _remove_directory(path)
         elif not self.is_dry_run:
             path.unlink()
@@ -123,7 +123,7 @@ def _make_writable(directory_root: Path) -> None:
     directory_root.chmod(0o700)
     for directory, names, _ in os.walk(directory_root):
         for path in (Path(directory, name) for name in names):
-            if not path.is_symlink():
+            if not path_is_symlink(path):
                 path.chmod(0o700)
 
 

@@ -17,7 +17,7 @@ from taskd.install.steps import InstallSteps, StepFailed
 from taskd.install.unit_files import ROLES, state_in_user_unit, user_unit
 from taskd.transport.keyring import load_keys
 from taskd.util.system import linux, paths
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_dir
 from taskd.util.system.private_files import read_private, save_private
 
 STOP_TIMEOUT_S = 60.0
@@ -33,7 +33,7 @@ def has_other_machines(directories: paths.BaseDirectories) -> bool:
     units = Path(directories.config).parent.glob("systemd/user/taskd-*@.service")
     if any(unit.name != user_unit(paths.host_name(), "") for unit in units):
         return True
-    states = [path for path in local_state.parent.glob("*") if path.is_dir()]
+    states = [path for path in local_state.parent.glob("*") if path_is_dir(path)]
     return any(state != local_state for state in states)
 
 

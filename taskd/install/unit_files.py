@@ -169,7 +169,7 @@ def _read_units(source: Traversable) -> list[tuple[str, str]]:
     """Return the relative path and text of each unit file and drop-in in `source`, sorted."""
     result = []
     for child in source.iterdir():
-        if child.is_dir() and child.name.endswith(".d"):
+        if child.name.endswith(".d"):
             result += [(f"{child.name}/{drop_in.name}", drop_in.read_text()) for drop_in in child.iterdir()]
         elif child.name.endswith((".service", ".socket", ".slice", ".path")):
             result.append((child.name, child.read_text()))

@@ -23,7 +23,7 @@ from taskd.install.steps import InstallSteps, run_program
 from taskd.install.unit_files import ROLES, STOP_ORDER, user_unit, user_unit_text
 from taskd.store.cluster_name import check_cluster_name
 from taskd.util.system import paths
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_symlink
 
 MANAGER_TIMEOUT_S = 20.0
 POLL_S = 0.1
@@ -163,7 +163,7 @@ class UserService:
         """Delete the state of these roles, and the settings and secrets unless another role or machine uses them."""
         steps = self._steps
         takeover.stop_daemons(steps, self._default_directories)
-        if "worker" in roles and (self._state / "worker" / paths.TASK_ROOT_LINK_NAME).is_symlink():
+        if "worker" in roles and path_is_symlink(self._state / "worker" / paths.TASK_ROOT_LINK_NAME):
             steps.remove(str(self._state.parent.with_name(paths.TASK_ROOT_NAME)))
         for role in roles:
             steps.remove(str(self._state / role))
@@ -217,7 +217,7 @@ class UserService:
 
 def enabled_roles(xdg_config: Path) -> list[str]:
     """Return the roles of a user's service on this machine. `xdg_config` is that user's ~/.config."""
-    return [role for role in ROLES if (xdg_config / "systemd/user/default.target.wants" / _unit(role)).is_symlink()]
+    return [role for role in ROLES if path_is_symlink(xdg_config / "systemd/user/default.target.wants" / _unit(role))]
 
 
 def _fix_runtime_directory() -> None:

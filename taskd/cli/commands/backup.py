@@ -11,7 +11,7 @@ from taskd.cli.session import Session, pass_session, sibling_daemon_session
 from taskd.client import endpoints
 from taskd.client.errors import ApiError
 from taskd.errors import ConfigError, TaskdError
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_file, path_is_symlink
 
 
 @click.command(
@@ -65,9 +65,9 @@ def _is_regular_or_new(file: str) -> bool:
     if file == "-" or not os.path.basename(file):
         return False
     path = Path(file)
-    if path.is_symlink():
+    if path_is_symlink(path):
         return False
-    return path.is_file() or not path_exists(path)
+    return path_is_file(path) or not path_exists(path)
 
 
 @click.command(

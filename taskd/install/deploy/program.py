@@ -25,6 +25,7 @@ from taskd.errors import ConfigError
 from taskd.install.deploy import bundle
 from taskd.install.deploy.machine_facts import PYTHON, MachineFacts
 from taskd.install.deploy.shell import MachineFailed
+from taskd.util.system.file_status import path_is_file
 from taskd.util.system.programs import BUNDLED_PYTHON
 from taskd.util.system.subprograms import is_self_contained
 from taskd.util.system.uv_program import find_uv
@@ -207,7 +208,7 @@ def _package_files() -> Iterator[tuple[str, Path]]:
             # scripts.
             is_included = file.parts[0].endswith(".dist-info") if name == DISTRIBUTION else file.parts[0] != ".."
             path = Path(str(file.locate()))
-            if is_included and path.is_file() and not _marks_as_editable(path):
+            if is_included and path_is_file(path) and not _marks_as_editable(path):
                 yield f"{bundle.SITE_PACKAGES}/{file}", path
 
 
@@ -242,7 +243,7 @@ def _distributions() -> dict[str, importlib.metadata.Distribution]:
 
 def _files_under(directory: Path, name: str) -> Iterator[tuple[str, Path]]:
     for path in directory.rglob("*"):
-        if path.is_file():
+        if path_is_file(path):
             yield f"{name}/{path.relative_to(directory)}", path
 
 

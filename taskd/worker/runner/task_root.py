@@ -10,7 +10,7 @@ import os
 from pathlib import Path
 
 from taskd.util.system import mounts, paths
-from taskd.util.system.file_status import path_exists
+from taskd.util.system.file_status import path_exists, path_is_symlink
 from taskd.worker.supervisor.workdirs import remove_contents
 
 
@@ -26,7 +26,7 @@ def choose_task_root(worker_directory: Path) -> Path:
         return worker_directory
     root = state_directory.parent.with_name(paths.TASK_ROOT_NAME)
     link = worker_directory / paths.TASK_ROOT_LINK_NAME
-    if link.is_symlink() or _try_claim(root, link):
+    if path_is_symlink(link) or _try_claim(root, link):
         with contextlib.suppress(OSError):
             _migrate_task_directories(worker_directory, root)
         return root
