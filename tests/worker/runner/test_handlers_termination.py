@@ -124,6 +124,19 @@ async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is
         assert await harness.result("mood") == "good"
 
 
+async def test_crash_loop_fails_calls_while_an_older_process_is_finishing_its_last_call(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+    async with HandlerHarness(tmp_path, processes=2, modules=("moody",)) as harness:
+        lingering = harness.start("linger")
+        await harness.wait_started(lingering)
+        os.mkfifo(harness.context.socket + ".bad")
+        harness.pool.terminate(lingering)
+        await harness.run("crash")
+        assert (await harness.run("mood")).outcome is Outcome.SPAWN_FAILED
+
+
 async def test_handler_corrupting_pipes_fails_only_its_attempt(harness: HandlerHarness) -> None:
     finished = await harness.run("scribble")
     assert (finished.outcome, finished.report.signal) == (Outcome.SIGNAL, signal.SIGKILL)

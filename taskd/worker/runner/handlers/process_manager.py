@@ -55,7 +55,8 @@ class ProcessManager:
         self._target_count = count
         self._start_timeout_s = START_TIMEOUT_S_MIN
         self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # for processes that are not ready yet
-        self._failed_start_count = 0  # consecutive failed starts
+        self._failed_start_count = 0  # failed starts since a healthy process last exited
+        self._has_latest_start_failed = False  # no process has become ready since the last failed start
         self._is_respawn_enabled = (
             False  # Whether missing processes are started. False before loading and after `close`.
         )
@@ -64,11 +65,9 @@ class ProcessManager:
 
     @property
     def is_crash_looping(self) -> bool:
-        """Whether no process has loaded the modules, and starting one keeps failing.
-
-        A process that is being replaced counts too, because only its exit resets the number of failed starts.
-        """
-        return self._failed_start_count >= FAILURES_MAX and not any(child.is_ready for child in self.children)
+        """Whether no process accepts calls and starting one keeps failing."""
+        keeps_failing = self._has_latest_start_failed and self._failed_start_count >= FAILURES_MAX
+        return keeps_failing and not any(child.can_accept_calls for child in self.children)
 
     @property
     def has_no_usable_code(self) -> bool:
@@ -214,6 +213,7 @@ class ProcessManager:
         """
         self._children_changed.set()
         self._cancel_start_timer(child)
+        self._has_latest_start_failed = False
         self._start_timeout_s = max(
             START_TIMEOUT_S_MIN, min(2 * (time.monotonic() - child.started_at), START_TIMEOUT_S_MAX)
         )
@@ -347,6 +347,7 @@ class ProcessManager:
         """Record a failed start, and schedule the next try with exponential backoff."""
         self.is_machine_at_fault = is_machine_at_fault
         self._failed_start_count += 1
+        self._has_latest_start_failed = True
         self.last_failure = reason
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()

@@ -1,5 +1,6 @@
 """A module whose import terminates the process while the file $TASKD_SOCKET.bad exists."""
 
+import contextlib
 import os
 import time
 
@@ -22,3 +23,10 @@ def crash() -> None:
 @task("nap")
 def nap() -> None:
     time.sleep(1000)
+
+
+@task("linger")
+def linger() -> None:
+    while True:
+        with contextlib.suppress(BaseException):
+            nap()
