@@ -127,25 +127,28 @@ def test_daemon_code_is_locked_in_memory(client: Client, role: str) -> None:
 
 
 def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_responsive: None) -> None:
-    exhaust_memory(client)
+    exhaust_memory(client, task_mib=TOTAL_MIB // 3)
     assert "global_oom" not in run("dmesg"), "too little memory is reserved for the system"
 
 
 def test_sweep_succeeds_while_another_program_uses_memory_reserved_for_system(client: Client) -> None:
     """As on a desktop, the machine runs out of memory before the tasks reach their limit."""
+    kills_before = run("dmesg").count("global_oom")
     with subprocess.Popen(allocate(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
-        exhaust_memory(client)
+        exhaust_memory(client, task_mib=TOTAL_MIB // 4)
+    assert run("dmesg").count("global_oom") > kills_before
 
 
-def exhaust_memory(client: Client) -> None:
+def exhaust_memory(client: Client, task_mib: int) -> None:
     """Run a sweep that exhausts memory, and assert that another user's task survives.
 
-    That task's process is the largest, so the OOM killer would choose it by size.
+    That task's process is the largest, so the OOM killer would choose it by size. One task of `task_mib` must fit next
+    to it, or the sweep would wait for it to finish.
     """
     colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {allocate(125, 'time.sleep(9999)')}").split()[
         0
     ]
-    Path("/entry.sh").write_text(f"for part in 1 2 3; do {allocate(TOTAL_MIB // 9)} & done; wait")
+    Path("/entry.sh").write_text(f"for part in 1 2 3; do {allocate(task_mib // 3)} & done; wait")
     array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
     run(f"timeout 300 taskd wait {array} || {{ taskd list; taskd explain {array}; false; }}")
     tasks = [client.find(f"{array}.{number}").info() for number in range(1, 17)]
