@@ -110,7 +110,7 @@ async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
-    async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
+    async with HandlerHarness(tmp_path, modules=("moody", "sleepy")) as harness:
         bad = harness.context.socket + ".bad"
         os.mkfifo(bad)
         await harness.run("crash")
@@ -128,7 +128,7 @@ async def test_crash_loop_fails_calls_while_an_older_process_is_finishing_its_la
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
-    async with HandlerHarness(tmp_path, processes=2, modules=("moody",)) as harness:
+    async with HandlerHarness(tmp_path, processes=2, modules=("moody", "sleepy")) as harness:
         lingering = harness.start("linger")
         await harness.wait_started(lingering)
         os.mkfifo(harness.context.socket + ".bad")

@@ -1,8 +1,6 @@
 """A module whose import terminates the process while the file $TASKD_SOCKET.bad exists."""
 
-import contextlib
 import os
-import time
 
 from taskd import task
 
@@ -18,15 +16,3 @@ def mood() -> str:
 @task("crash")
 def crash() -> None:
     os._exit(1)
-
-
-@task("nap")
-def nap() -> None:
-    time.sleep(1000)
-
-
-@task("linger")
-def linger() -> None:
-    while True:
-        with contextlib.suppress(BaseException):
-            nap()
