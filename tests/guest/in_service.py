@@ -150,13 +150,28 @@ def exhaust_memory(client: Client, task_mib: int) -> None:
     ]
     Path("/entry.sh").write_text(f"for part in 1 2 3; do {allocate(task_mib // 3)} & done; wait")
     array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
+    wait_unless_machine_is_needed(client, array)
+    assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
+    run(f"taskd cancel {colleague}")
     run(f"timeout 300 taskd wait {array} || {{ taskd list; taskd explain {array}; false; }}")
     tasks = [client.find(f"{array}.{number}").info() for number in range(1, 17)]
     killed = sum(bool(attempt.started) for task in tasks for attempt in task.attempts[:-1])
     print(f"\nkilled attempts: {killed}")
-    assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
-    run(f"taskd cancel {colleague}")
     assert killed <= SLOTS
+
+
+def wait_unless_machine_is_needed(client: Client, array: str) -> None:
+    """Wait until the sweep has finished, or one of its tasks waits to run alone.
+
+    A task that restarts before its siblings have reached their full size can be OOM-killed a second time.
+    """
+    sweep = client.find(array)
+    deadline = time.monotonic() + 300
+    while not sweep.wait(timeout=5):
+        if "killed twice" in (reason := sweep.explain().text):
+            print(f"\n{reason}")
+            return
+        assert time.monotonic() < deadline, reason
 
 
 def start_long_running_task(client: Client) -> tuple[str, int]:
@@ -194,7 +209,7 @@ def test_oom_killer_spares_long_running_task_for_new_sweeps_unless_its_memory_gr
 
 def test_growing_long_running_task_is_oom_killed_first_when_other_program_uses_memory(client: Client) -> None:
     long_running, pid = start_long_running_task(client)
-    with subprocess.Popen(allocate(250, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
+    with subprocess.Popen(allocate(190, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
         assert_dies_alone_when_it_grows(client, long_running, pid)
 
 
