@@ -2,6 +2,7 @@
 
 import os
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
@@ -690,8 +691,10 @@ class Client(BaseClient[Transport]):
         head = submission.map_head(task, self._options, chunk)
         window = MapWindow(submission.make_chunks(head, params, chunk), ordered)
         multiplexer = ResultMultiplexer(self.transport, window, Deadline(timeout))
+        values = _map_values(multiplexer, return_exceptions)
+        weakref.finalize(values, multiplexer.close).atexit = False  # A generator that never started does not clean up.
         multiplexer.fill()
-        return _map_values(multiplexer, return_exceptions)
+        return values
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
         """Submit one task, or add it to the open batch.

@@ -39,18 +39,32 @@ Release = Callable[[socket.socket], None]
 
 
 class Stream:
-    """A response whose body is read as it arrives. Close it, or read it to its end."""
+    """A response whose body is read as it arrives. Close it, or read it to its end.
 
-    def __init__(self, connection: socket.socket, reader: ResponseReader, parts: list[bytes], release: Release) -> None:
+    Freeing a finished stream must not run Python code: a KeyboardInterrupt inside `__del__` or a weakref callback is
+    ignored, and Ctrl-C would be lost.
+    """
+
+    def __init__(
+        self,
+        connection: socket.socket,
+        reader: ResponseReader,
+        parts: list[bytes],
+        release: Release,
+        open_streams: weakref.WeakSet[Stream],
+    ) -> None:
         """Wrap a response, of which the body chunks in `parts` have already arrived.
 
-        `release` returns the connection to the pool once the response is complete, if it is reusable.
+        `release` returns the connection to the pool once the response is complete, if it is reusable. The stream is a
+        member of `open_streams` for as long as it has the connection.
         """
         self._connection: socket.socket | None = connection
         self._reader = reader
         self._body_parts = deque(parts)
         self._release = release
         self._is_aborted = False
+        self._open_streams = open_streams
+        open_streams.add(self)
         self._release_if_complete()
 
     @property
@@ -113,9 +127,7 @@ class Stream:
 
     def close(self) -> None:
         """Stop reading. Data that has been received can still be read."""
-        connection = self._connection
-        self._connection = None
-        if connection is not None:
+        if (connection := self._detach()) is not None:
             connection.close()
 
     def abort(self) -> None:
@@ -133,18 +145,19 @@ class Stream:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def __del__(self) -> None:
-        self.close()  # An iterator over results that was never started does not close its stream.
-
     def _release_if_complete(self) -> None:
         """Once the whole response has arrived, return the connection to the pool, or close it if not reusable."""
-        if self._reader.is_complete and self._connection is not None:
-            connection = self._connection
-            self._connection = None
+        if self._reader.is_complete and (connection := self._detach()) is not None:
             if self._reader.is_reusable:
                 self._release(connection)
             else:
                 connection.close()
+
+    def _detach(self) -> socket.socket | None:
+        self._open_streams.discard(self)
+        connection = self._connection
+        self._connection = None
+        return connection
 
 
 class BaseTransport:
@@ -225,7 +238,7 @@ class Transport(BaseTransport):
         Raises ApiError, NoDaemon, ConnectionLost, ProtocolError, and TimeoutError after the deadline, which covers all
         retries.
         """
-        return self._with_retries(request, deadline, lambda request: self._open(request).read_all(request.timeout_s))
+        return self._with_retries(request, deadline, self._read_response)
 
     def open(self, request: HttpRequest, deadline: Deadline = NO_DEADLINE) -> Stream:
         """Send a request and return the response as a stream once its head arrives. Raises as `request` does."""
@@ -287,6 +300,10 @@ class Transport(BaseTransport):
                     self.on_retry(error)
                 time.sleep(delay_s)
 
+    def _read_response(self, request: HttpRequest) -> bytes:
+        with self._open(request) as stream:
+            return stream.read_all(request.timeout_s)
+
     def _open(self, request: HttpRequest) -> Stream:
         """Send a request and return its response. Only an idempotent request may use an idle connection."""
         if self._is_closed:
@@ -331,9 +348,8 @@ class Transport(BaseTransport):
             raise
 
         self._has_responded = True
-        stream = Stream(connection, reader, body_parts, self._return_to_pool)
         with self._lock:
-            self._streams.add(stream)
+            stream = Stream(connection, reader, body_parts, self._return_to_pool, self._streams)
             is_closed = self._is_closed
         if is_closed:  # Another thread closed the client during the request.
             stream.abort()
