@@ -2,7 +2,6 @@
 
 import os
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from copy import copy
@@ -692,8 +691,7 @@ class Client(BaseClient[Transport]):
         window = MapWindow(submission.make_chunks(head, params, chunk), ordered)
         multiplexer = ResultMultiplexer(self.transport, window, Deadline(timeout))
         values = _map_values(multiplexer, return_exceptions)
-        weakref.finalize(values, multiplexer.close).atexit = False  # A generator that never started does not clean up.
-        multiplexer.fill()
+        next(values)
         return values
 
     def _submit(self, head: bytes, params: Mapping[str, Any] | None = None) -> Handle:
@@ -949,8 +947,13 @@ class Client(BaseClient[Transport]):
 
 
 def _map_values(multiplexer: ResultMultiplexer, return_exceptions: bool) -> Iterator[Any]:
-    """Yield the values for `Client.map`. This generator is separate, so that `map` submits before any iteration."""
+    """Submit the first tasks and yield None, then yield the values for `Client.map`.
+
+    `map` consumes the None. So it submits eagerly, and an iterator that is discarded unused still closes its streams.
+    """
     with closing(multiplexer):
+        multiplexer.fill()
+        yield None
         for result in multiplexer.results():
             yield (result.exception() or result.result) if return_exceptions else result.value()
 

@@ -4,9 +4,11 @@ Python ignores an exception that is raised inside a finalizer or a weakref callb
 """
 
 import gc
+import inspect
 import itertools
 import socket
 import sys
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
@@ -19,6 +21,7 @@ from tests.support.fake_daemon import FakeDaemon
 REQUESTS: dict[str, Callable[[Client], object]] = {
     "query": lambda client: client.cluster(),
     "result": lambda client: client.submit("echo", value=1).result(),
+    "map": lambda client: list(client.map("echo", [{"value": 1}])),
 }
 
 
@@ -30,7 +33,8 @@ class Interrupter:
         self.interrupted_function = ""
 
     def __call__(self, frame: FrameType, event: str, argument: object) -> None:
-        if event != "call":
+        # Closing a generator also counts as a call, but the interpreter does not check for signals there.
+        if event != "call" or frame.f_code.co_flags & inspect.CO_GENERATOR:
             return
         self._calls_left -= 1
         if self._calls_left < 0:
@@ -83,6 +87,21 @@ def test_discarded_map_closes_its_connections(daemon: FakeDaemon, monkeypatch: p
     with Client(daemon.path) as client:
         client.map("hold", [{}])
         assert [connection.fileno() for connection in connections] == [-1]
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # In a cycle, a socket may be finalized before its owner.
+def test_discarded_map_in_reference_cycle_is_collected(daemon: FakeDaemon) -> None:
+    class Job:
+        def __init__(self, client: Client) -> None:
+            self.results = client.map("hold", self.params())
+
+        def params(self) -> Iterator[dict[str, object]]:
+            yield from itertools.repeat({})
+
+    with Client(daemon.path) as client:
+        job = weakref.ref(Job(client))
+        gc.collect()
+        assert job() is None
 
 
 def recording_connect(connections: list[socket.socket]) -> Callable[[socket.socket, str, float], None]:
