@@ -113,20 +113,6 @@ def wait_or_cancel(leader: Daemon, ids: list[str]) -> None:
     leader.wait(ids)
 
 
-def call_harmless_handler(leader: Daemon) -> bool:
-    """Assert that another user's call succeeds. Returns False instead while the handler pool is backing off.
-
-    A process that exits after pretending that its call never started looks like one that crashed on startup.
-    """
-    with as_another_user():
-        (task_id,) = leader.submit({"type": "harmless"})
-    result = leader.wait([task_id])[task_id]
-    if result["error"] and "exit before they can be used" in result["error"]["message"]:
-        return False
-    assert result["state"] == "succeeded", json.dumps(result)
-    return True
-
-
 def check_cluster_survives(cluster: Replicas, service: str, kind: str, seeds: range | list[int]) -> None:
     leader = cluster.schedulers[0]
     (worker,) = cluster.workers
@@ -145,8 +131,10 @@ def check_cluster_survives(cluster: Replicas, service: str, kind: str, seeds: ra
         for task_id in ids:
             leader.ok("GET", f"/v1/tasks/{task_id}")
     release.touch()
-    assert leader.wait([bystander])[bystander]["state"] == "succeeded"
-    eventually(lambda: call_harmless_handler(leader))
+    with as_another_user():
+        last = [bystander, *leader.submit({"type": "harmless"})]
+    results = leader.wait(last)
+    assert [end["state"] for end in results.values()] == ["succeeded"] * 2, json.dumps(results)
     for path in ("/v1/tasks", "/v1/failures", "/v1/usage"):
         leader.ok("GET", path)
     eventually(lambda: replication(leader, 2) == "in_sync")

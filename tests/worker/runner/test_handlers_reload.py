@@ -50,7 +50,7 @@ async def reload(manager: ProcessManager, ready: Ready) -> bool:
 async def manager_with_starting_process() -> tuple[ProcessManager, Any, Any]:
     """Return a manager, its ready process, and a process that is still importing modules."""
     start_child: Any = ScriptedChild
-    manager = ProcessManager(start_child, SETUP, count=2)
+    manager = ProcessManager(start_child, SETUP, count=2, on_crash_loop=lambda error: None)
     assert await reload(manager, GOOD)
     running, starting = manager.children
     return manager, running, starting

@@ -1,6 +1,7 @@
 """Handlers that crash, hang or are terminated: which calls fail, and that the pool recovers."""
 
 import asyncio
+import errno
 import os
 import signal
 import subprocess
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 
 from taskd.core.tasks.spec import Outcome
 from taskd.worker.runner.handlers.process_manager import FAILURES_MAX
+from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from tests.support.handler_harness import HandlerHarness, result_of, wait_until_gone
 from tests.support.runner_harness import child_pids, is_alive, new_key, process_exists, until
 
@@ -106,11 +108,41 @@ async def test_processes_that_crash_on_startup_are_restarted_with_backoff(
         assert await harness.result("mood") == "good"
 
 
+@pytest.mark.parametrize("handler", ["mood", "shared_mood"])
+async def test_call_during_backoff_waits_for_next_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, handler: str
+) -> None:
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.01)
+    async with HandlerHarness(tmp_path, modules=("moody", "moody_shared")) as harness:
+        assert await harness.result(handler) == "good"
+        bad = harness.context.socket + ".bad"
+        os.mkfifo(bad)
+        await harness.run("crash")
+        await harness.run("shared_crash")
+        assert (await harness.run(handler)).outcome is Outcome.SPAWN_FAILED
+        os.unlink(bad)
+        assert await harness.result(handler) == "good"
+
+
+async def test_waiting_call_fails_if_machine_cannot_start_processes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def out_of_descriptors(*args: object, **kwargs: object) -> None:
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.01)
+    async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
+        monkeypatch.setattr("taskd.worker.runner.handlers.pool.Child", out_of_descriptors)
+        _, waiting = harness.start_all(harness.launch_request("crash"), harness.launch_request("mood"))
+        finished = await harness.wait_finished(waiting)
+        assert (finished.outcome, finished.error.type) == (Outcome.SPAWN_FAILED, MACHINE_ERROR)
+
+
 async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
-    async with HandlerHarness(tmp_path, modules=("moody", "sleepy")) as harness:
+    async with HandlerHarness(tmp_path, modules=("moody", "staged")) as harness:
         bad = harness.context.socket + ".bad"
         os.mkfifo(bad)
         await harness.run("crash")
@@ -118,9 +150,9 @@ async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is
         os.unlink(bad)
         await harness.wait_for_full_pool()
 
-        napping = harness.start("nap")
-        await harness.wait_started(napping)
-        harness.pool.terminate(napping)
+        spinning = harness.start("spin")
+        await harness.wait_started(spinning)
+        harness.pool.terminate(spinning)
         assert await harness.result("mood") == "good"
 
 
@@ -128,9 +160,10 @@ async def test_crash_loop_fails_calls_while_an_older_process_is_finishing_its_la
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
-    async with HandlerHarness(tmp_path, processes=2, modules=("moody", "sleepy")) as harness:
-        lingering = harness.start("linger")
-        await harness.wait_started(lingering)
+    async with HandlerHarness(tmp_path, processes=2, modules=("moody", "staged")) as harness:
+        mark = tmp_path / "mark"
+        lingering = harness.start("stubborn", mark=str(mark))
+        await until(mark.exists)
         os.mkfifo(harness.context.socket + ".bad")
         harness.pool.terminate(lingering)
         await harness.run("crash")

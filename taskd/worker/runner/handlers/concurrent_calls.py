@@ -16,9 +16,9 @@ from msgspec.structs import replace
 
 from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slots_for_parts
-from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, Outcome, Report, TaskSpec, error_info
+from taskd.core.tasks.spec import SHARED_PROCESS_FAILED, ErrorInfo, Outcome, Report, TaskSpec, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted
-from taskd.worker.runner.base import STARTED_AFTER_S, OnProgress, OutcomeBuffer, attempt_ended
+from taskd.worker.runner.base import STARTED_AFTER_S, OnProgress, OutcomeBuffer, attempt_ended, spawn_failed
 from taskd.worker.runner.handlers.child import Child, ChildOwner, OutputReader
 from taskd.worker.runner.handlers.messages import Done, ProgressReported, Ready, Setup
 from taskd.worker.runner.handlers.process_manager import ProcessManager, describe_status
@@ -56,7 +56,7 @@ class ConcurrentCalls:
         outcome_buffer: OutcomeBuffer,
         check_processes: Callable[[], None],
     ) -> None:
-        self.processes = ProcessManager(lambda setup: start_child(self, setup), setup, 0)
+        self.processes = ProcessManager(lambda setup: start_child(self, setup), setup, 0, self._fail_waiting)
         self._on_progress = on_progress
         self._outcome_buffer = outcome_buffer
         self._check_processes = check_processes
@@ -104,7 +104,7 @@ class ConcurrentCalls:
         return not needs_own_process(replace(spec, env={}) if spec.env.keys() == {INPUTS_VARIABLE} else spec)
 
     def start(self, requests: list[LaunchRequest]) -> None:
-        """Send these calls to processes with free capacity. The rest wait, unless no process can be started."""
+        """Send these calls to processes with free capacity. The rest wait for a process."""
         self._waiting_calls += requests
         self._send_waiting()
         if self._waiting_calls:
@@ -115,6 +115,10 @@ class ConcurrentCalls:
         waiting = list(self._waiting_calls)
         self._waiting_calls.clear()
         return waiting
+
+    def _fail_waiting(self, error: ErrorInfo) -> None:
+        for request in self.pop_waiting():
+            self._outcome_buffer.add(spawn_failed(request.key, error))
 
     def interrupt(self, key: AttemptKey, *, force: bool) -> None:
         """Cancel a call. With `force`, also kill its process if the call has not finished after GRACE_S_MIN.

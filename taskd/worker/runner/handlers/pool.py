@@ -34,7 +34,7 @@ from msgspec.structs import replace
 
 from taskd.client.handler.declaration import LoadFailure
 from taskd.core.effects import LaunchRequest
-from taskd.core.tasks.spec import MEMORY_FULL, Outcome, Report, error_info
+from taskd.core.tasks.spec import MEMORY_FULL, ErrorInfo, Outcome, Report, error_info
 from taskd.protocol.messages import AttemptEnded, AttemptKey, AttemptStarted, HandlerInfo
 from taskd.worker.runner.base import (
     STARTED_AFTER_S,
@@ -54,7 +54,6 @@ from taskd.worker.runner.handlers.worker_log import HandlerLog
 from taskd.worker.runner.output.output import POLL_S_MAX
 from taskd.worker.runner.output.retention import Stream
 from taskd.worker.runner.supervisor_client import SupervisorClient
-from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 from taskd.worker.supervisor.shim_messages import out_of_memory
 
 MONITOR_INTERVAL_S = STARTED_AFTER_S  # Interval between checks of busy processes.
@@ -94,7 +93,7 @@ class HandlerPool:
         self._outcome_buffer = OutcomeBuffer(on_progress)
         self._supervisor = supervisor
         setup = Setup(tuple(modules), tuple(path), (), calls_max, memory_max, start_share_max)
-        self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes)
+        self._process_manager = ProcessManager(partial(self._start_child, self), setup, processes, self._fail_waiting)
         self._concurrent = ConcurrentCalls(
             self._start_child, setup, on_progress, self._outcome_buffer, self._handle_unusable_processes
         )
@@ -499,32 +498,21 @@ class HandlerPool:
     def _handle_unusable_processes(self) -> None:
         """Update the offered handlers, and resolve the waiting calls for which no process will become ready.
 
-        They are requeued if the code on disk is broken. They fail if there are no handlers or if processes keep failing
-        to start. This is a no-op while the processes are healthy.
+        They are requeued if the code on disk is broken. They fail if there are no handlers. This is a no-op while the
+        processes are healthy.
         """
         if not self._is_loading:
             self._update_offer()
         if self._process_manager.has_no_usable_code or self._concurrent.processes.has_no_usable_code:
             self.requeue_waiting()
-            return
-        if self._concurrent.processes.is_crash_looping:
-            for request in self._concurrent.pop_waiting():
-                self._outcome_buffer.add(
-                    spawn_failed(request.key, error_info("NoHandler", self._concurrent.processes.last_failure))
-                )
-        if not self._process_manager.handlers:
-            if self._is_loading:
-                return
-            reason = "this worker has no handlers"
-        elif self._process_manager.is_crash_looping:
-            reason = self._process_manager.last_failure
-        else:
-            return
-        error_type = MACHINE_ERROR if self._process_manager.is_machine_at_fault else "NoHandler"
+        elif not self._process_manager.handlers and not self._is_loading:
+            self._fail_waiting(error_info("NoHandler", "this worker has no handlers"))
+
+    def _fail_waiting(self, error: ErrorInfo) -> None:
         waiting = self._waiting_calls
         self._waiting_calls = []
         for request in waiting:
-            self._outcome_buffer.add(spawn_failed(request.key, error_info(error_type, reason)))
+            self._outcome_buffer.add(spawn_failed(request.key, error))
 
     # -- Monitoring ----------------------------------------------------------------------------------------------------
 

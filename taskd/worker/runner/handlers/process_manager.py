@@ -15,6 +15,7 @@ from functools import partial
 import msgspec
 
 from taskd.client.handler.declaration import LoadFailure
+from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.protocol.messages import HandlerInfo
 from taskd.worker.runner.base import log_runner_event
 from taskd.worker.runner.handlers.child import Child
@@ -24,7 +25,7 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 SKIPPED_STEPS_MAX = 100  # Give up loading after this many skipped steps.
 BACKOFF_S_MIN = 0.1  # The shortest delay after a failed start.
 BACKOFF_S_MAX = 30.0
-FAILURES_MAX = 3  # After this many consecutive failed starts, waiting calls fail.
+FAILURES_MAX = 3  # This many failed starts since a healthy process last exited are a crash loop.
 HEALTHY_UPTIME_S = 10.0  # A start counts as successful if the process lived this long or completed a call.
 GRACEFUL_EXIT_S = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_TIMEOUT_S = 15.0
@@ -36,19 +37,30 @@ LOAD_RETRY_S = 2.0  # Retry interval while the machine cannot start the loader.
 
 
 class ProcessManager:
-    """Manages a pool's processes. `start_child` starts one and may raise OSError."""
+    """Manages a pool's processes.
 
-    def __init__(self, start_child: Callable[[Setup], Child], setup: Setup, count: int) -> None:
+    Args:
+        start_child: Starts a process. May raise OSError.
+        on_crash_loop: Called with the error after each failed start of a crash loop, unless a process accepts calls
+            or `broken_code` explains the failure.
+    """
+
+    def __init__(
+        self,
+        start_child: Callable[[Setup], Child],
+        setup: Setup,
+        count: int,
+        on_crash_loop: Callable[[ErrorInfo], None],
+    ) -> None:
         self.children: list[Child] = []
         self.handlers: tuple[HandlerInfo, ...] = ()
         self.problems: list[LoadFailure] = []  # load errors
         self._timeout_problems: set[LoadFailure] = set()  # problems that a longer timeout may fix
-        self.last_failure = ""  # why the last start failed
-        self.is_machine_at_fault = False  # whether the machine caused that failure
         # Why the modules on disk cannot replace the loaded ones. Empty if they can.
         self.broken_code: list[LoadFailure] = []
         self.setup = setup
         self._start_child = start_child
+        self._on_crash_loop = on_crash_loop
         self._crashing_steps: tuple[str, ...] = ()  # loading steps that crash the process
         self._loader: Child | None = None  # the process that discovers which handlers exist
         self._reloaded_at: float | None = None  # monotonic start time of the last reload
@@ -56,18 +68,11 @@ class ProcessManager:
         self._start_timeout_s = START_TIMEOUT_S_MIN
         self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # for processes that are not ready yet
         self._failed_start_count = 0  # failed starts since a healthy process last exited
-        self._has_latest_start_failed = False  # no process has become ready since the last failed start
         self._is_respawn_enabled = (
             False  # Whether missing processes are started. False before loading and after `close`.
         )
         self._respawn_timer: asyncio.Handle | None = None
         self._children_changed = asyncio.Event()
-
-    @property
-    def is_crash_looping(self) -> bool:
-        """Whether no process accepts calls and starting one keeps failing."""
-        keeps_failing = self._has_latest_start_failed and self._failed_start_count >= FAILURES_MAX
-        return keeps_failing and not any(child.can_accept_calls for child in self.children)
 
     @property
     def has_no_usable_code(self) -> bool:
@@ -213,7 +218,6 @@ class ProcessManager:
         """
         self._children_changed.set()
         self._cancel_start_timer(child)
-        self._has_latest_start_failed = False
         self._start_timeout_s = max(
             START_TIMEOUT_S_MIN, min(2 * (time.monotonic() - child.started_at), START_TIMEOUT_S_MAX)
         )
@@ -345,14 +349,19 @@ class ProcessManager:
 
     def _back_off(self, reason: str, is_machine_at_fault: bool) -> None:
         """Record a failed start, and schedule the next try with exponential backoff."""
-        self.is_machine_at_fault = is_machine_at_fault
         self._failed_start_count += 1
-        self._has_latest_start_failed = True
-        self.last_failure = reason
+        if self._failed_start_count >= FAILURES_MAX:
+            error = error_info(MACHINE_ERROR if is_machine_at_fault else "NoHandler", reason)
+            # Deferred, so that the calls that were queued in the failed process are waiting again by then.
+            self._loop.call_soon(self._report_crash_loop, error)
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()
         delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failed_start_count, 16), BACKOFF_S_MAX)
         self._respawn_timer = self._loop.call_later(delay_s, self._resume_starting)
+
+    def _report_crash_loop(self, error: ErrorInfo) -> None:
+        if not self.broken_code and not any(child.can_accept_calls for child in self.children):
+            self._on_crash_loop(error)
 
     def _resume_starting(self) -> None:
         self._respawn_timer = None
