@@ -391,6 +391,7 @@ def change_from_row(row: TaskRow) -> Change:
         owner=row.owner,
         reason_code=record.reason_code,
         run_s=last.ended_utc - last.started_utc if row.finished_s and last.started_utc else None,
+        has_succeeded_twice=record.has_succeeded_twice,
     )
 
 
@@ -495,8 +496,8 @@ def _result(
             origins = tuple(filter(None, map(origin_line, record.attempts)))
             snapshot = _snapshot_files_view(row, spec, record, caller)
             warnings += _previous_snapshot_hint(row, spec, record)
-        if sum(attempt.outcome is Outcome.OK for attempt in record.attempts) > 1:
-            warnings += (SUCCEEDED_TWICE_WARNING,)
+    if change.has_succeeded_twice:
+        warnings += (SUCCEEDED_TWICE_WARNING,)
     if files is not None:
         is_owner = row is not None and row.owner == caller.user
         if not (is_owner or caller.is_admin):

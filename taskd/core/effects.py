@@ -173,6 +173,7 @@ class Change(Struct, frozen=True, gc=False):
     omitted_bytes: int = 0  # the size of a report omitted to save memory; the report is in the task's row
     reason_code: ReasonCode = ""
     run_s: float | None = None  # in a final state: how long the deciding attempt ran, if it did
+    has_succeeded_twice: bool = False
 
     @property
     def report_bytes(self) -> int:

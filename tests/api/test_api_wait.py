@@ -58,6 +58,14 @@ async def test_task_that_succeeded_on_both_sides_of_partition_has_warning(servic
     assert payload["warnings"] == [SUCCEEDED_TWICE_WARNING]
 
 
+async def test_waiting_for_task_without_files_also_warns_that_it_succeeded_twice(service: FakeService) -> None:
+    task = await service.add({"type": "resize"})
+    service.finish(task, Report(result=b"1"), state=TaskState.QUEUED)
+    service.finish(task, Report(result=b"2"))
+    _, payload = await service.call("POST", "/v1/tasks/wait", {"ids": [task]})
+    assert [result["warnings"] for result in payload["results"]] == [[SUCCEEDED_TWICE_WARNING]]
+
+
 async def test_unfinished_task_returns_current_state(service: FakeService) -> None:
     task = await service.add()
     assert await service.call("GET", f"/v1/tasks/{task}/result") == (

@@ -179,6 +179,17 @@ def test_task_change_event_includes_attempt_report_only_in_final_state() -> None
         assert announce == fx.Announce([fx.Change(queued_task.id, state, 7.0, 1, 11, report, "why", commit.commit_id)])
 
 
+def test_task_change_event_tells_whether_task_succeeded_twice() -> None:
+    outbox = leader_outbox()
+    merged_task = task()
+    for number, expected in ((1, False), (2, True)):
+        merged_task.record.attempts.append(Attempt(number, TERM, number, 11, 6.0, outcome=Outcome.OK))
+        outbox.update(merged_task)
+        (announce,) = outbox.on_committed(only_commit(outbox.release()).seq)
+        assert isinstance(announce, fx.Announce)
+        assert [change.has_succeeded_twice for change in announce.changes] == [expected]
+
+
 # -- Replication -------------------------------------------------------------------------------------------------------
 
 

@@ -147,7 +147,7 @@ def change_of(row: TaskRow) -> Change:
     return Change(
         row.id, TaskState(row.state), row.changed_s, last.number if last else 0, last.worker if last else 0,
         last.report if last else b"", record.reason or (last.reason if last else ""), row.commit_id, row.name,
-        row.owner,
+        row.owner, has_succeeded_twice=record.has_succeeded_twice,
     )  # fmt: skip
 
 

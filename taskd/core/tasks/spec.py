@@ -653,6 +653,12 @@ class Record(Struct, array_like=True, gc=False):
         return last is not None and last.outcome is Outcome.LOST and last.started_utc > 0
 
     @property
+    def has_succeeded_twice(self) -> bool:
+        """Whether several attempts succeeded, as after a network partition. Only one result is kept."""
+        attempts = self.attempts
+        return len(attempts) > 1 and sum(attempt.outcome is Outcome.OK for attempt in attempts) > 1
+
+    @property
     def restarts(self) -> int:
         """How many attempts before the last one have started."""
         return sum(1 for attempt in self.attempts[:-1] if attempt.started_utc and attempt.may_have_launched)

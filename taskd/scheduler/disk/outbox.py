@@ -495,4 +495,5 @@ def build_change(task: Task, commit_id: CommitId) -> Change:
         0,
         record.reason_code,
         attempt.ended_utc - attempt.started_utc if task.finished_s and attempt.started_utc else None,
+        record.has_succeeded_twice,
     )
