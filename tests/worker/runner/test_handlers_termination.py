@@ -124,6 +124,18 @@ async def test_call_during_backoff_waits_for_next_start(
         assert await harness.result(handler) == "good"
 
 
+@pytest.mark.parametrize("handler", ["mood", "shared_mood"])
+async def test_call_that_waits_for_process_can_be_recalled(tmp_path: Path, handler: str) -> None:
+    async with HandlerHarness(tmp_path, modules=("moody", "moody_shared")) as harness:
+        assert await harness.result(handler) == "good"
+        os.mkfifo(harness.context.socket + ".bad")
+        await harness.run("crash")
+        await harness.run("shared_crash")
+        waiting = harness.start(handler)
+        harness.pool.recall([waiting])
+        assert (await harness.wait_finished(waiting)).outcome is Outcome.PREEMPTED
+
+
 async def test_waiting_call_fails_if_machine_cannot_start_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -132,9 +132,13 @@ class ConcurrentCalls:
             if force:
                 wait_s = sent.cancelled_at + GRACE_S_MIN - time.monotonic()
                 asyncio.get_running_loop().call_later(max(0.0, wait_s), self._kill, key)
-        for request in [request for request in self._waiting_calls if request.key == key]:
+        self.recall([key])
+
+    def recall(self, keys: Collection[AttemptKey]) -> None:
+        """Requeue those of these calls that are still waiting for a process."""
+        for request in [request for request in self._waiting_calls if request.key in keys]:
             self._waiting_calls.remove(request)
-            self._outcome_buffer.add(attempt_ended(key, Outcome.PREEMPTED, Report()))
+            self._outcome_buffer.add(attempt_ended(request.key, Outcome.PREEMPTED, Report()))
 
     def _kill(self, key: AttemptKey) -> None:
         if (sent := self._sent_calls.get(key)) is not None:

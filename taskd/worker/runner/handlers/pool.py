@@ -323,6 +323,7 @@ class HandlerPool:
 
         Calls that are queued inside a handler process are requeued later, once the process returns them.
         """
+        self._concurrent.recall(keys)
         for child in self._process_manager.children:
             matching_keys = [request.key for request in child.outstanding.values() if request.key in keys]
             for key in matching_keys:
