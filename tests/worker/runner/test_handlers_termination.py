@@ -136,6 +136,15 @@ async def test_call_that_waits_for_process_can_be_recalled(tmp_path: Path, handl
         assert (await harness.wait_finished(waiting)).outcome is Outcome.PREEMPTED
 
 
+async def test_crash_after_slow_import_counts_as_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.HEALTHY_UPTIME_S", 0.0)
+    async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
+        os.mkfifo(harness.context.socket + ".bad")
+        await harness.run("crash")
+        assert (await harness.run("mood")).outcome is Outcome.SPAWN_FAILED
+
+
 async def test_waiting_call_fails_if_machine_cannot_start_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

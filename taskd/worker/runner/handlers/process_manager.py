@@ -26,7 +26,7 @@ SKIPPED_STEPS_MAX = 100  # Give up loading after this many skipped steps.
 BACKOFF_S_MIN = 0.1  # The shortest delay after a failed start.
 BACKOFF_S_MAX = 30.0
 FAILURES_MAX = 3  # This many failed starts since a healthy process last exited are a crash loop.
-HEALTHY_UPTIME_S = 10.0  # A start counts as successful if the process lived this long or completed a call.
+HEALTHY_UPTIME_S = 10.0  # A start counts as successful if the process became ready and lived this long, or ran a call.
 GRACEFUL_EXIT_S = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_TIMEOUT_S = 15.0
 # A process that is not ready in time is replaced. The timeout doubles with each try, because many processes starting
@@ -298,9 +298,8 @@ class ProcessManager:
         self._children_changed.set()
         if not self._is_respawn_enabled or child is self._loader:
             return
-        if child.has_started_successfully or (
-            time.monotonic() - child.started_at > HEALTHY_UPTIME_S and not self.broken_code
-        ):
+        was_healthy = child.is_ready and time.monotonic() - child.started_at > HEALTHY_UPTIME_S
+        if child.has_started_successfully or (was_healthy and not self.broken_code):
             self._failed_start_count = 0
             self._start_missing()
         else:
