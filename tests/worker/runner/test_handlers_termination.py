@@ -145,6 +145,34 @@ async def test_crash_after_slow_import_counts_as_failed_start(tmp_path: Path, mo
         assert (await harness.run("mood")).outcome is Outcome.SPAWN_FAILED
 
 
+async def test_processes_that_die_together_during_import_are_not_a_crash_loop(tmp_path: Path) -> None:
+    async with HandlerHarness(tmp_path, processes=FAILURES_MAX + 1, modules=("gated",)) as harness:
+        children = harness.pool._process_manager.children
+
+        async def kill_and_wait_for_replacements(count: int) -> None:
+            victims = children[:count]
+            for child in victims:
+                child.kill()
+            await until(lambda: len(set(children) - set(victims)) == harness.processes)
+
+        gate = harness.context.socket + ".gate"
+        os.mkfifo(gate)
+        await kill_and_wait_for_replacements(harness.processes)
+        waiting = harness.start("greet")
+        await kill_and_wait_for_replacements(FAILURES_MAX)
+        os.unlink(gate)
+        assert result_of(await harness.wait_finished(waiting)) == "hello"
+
+
+async def test_pool_whose_processes_all_crash_on_startup_fails_waiting_calls(tmp_path: Path) -> None:
+    async with HandlerHarness(tmp_path, processes=FAILURES_MAX + 1, modules=("moody",)) as harness:
+        os.mkfifo(harness.context.socket + ".bad")
+        for pid in harness.pids:
+            os.kill(pid, signal.SIGKILL)
+        await until(lambda: not harness.children)
+        assert (await harness.run("mood")).outcome is Outcome.SPAWN_FAILED
+
+
 async def test_waiting_call_fails_if_machine_cannot_start_processes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ import signal
 import time
 from collections.abc import Callable
 from functools import partial
+from math import inf
 
 import msgspec
 
@@ -25,7 +26,7 @@ from taskd.worker.supervisor.machine_check import MACHINE_ERROR
 SKIPPED_STEPS_MAX = 100  # Give up loading after this many skipped steps.
 BACKOFF_S_MIN = 0.1  # The shortest delay after a failed start.
 BACKOFF_S_MAX = 30.0
-FAILURES_MAX = 3  # This many failed starts since a healthy process last exited are a crash loop.
+FAILURES_MAX = 3  # This many rounds of failed starts since a healthy process last exited are a crash loop.
 HEALTHY_UPTIME_S = 10.0  # A start counts as successful if the process became ready and lived this long, or ran a call.
 GRACEFUL_EXIT_S = 2.0  # Time for the exit hooks of idle processes when the pool closes.
 CLOSE_TIMEOUT_S = 15.0
@@ -67,7 +68,8 @@ class ProcessManager:
         self._target_count = count
         self._start_timeout_s = START_TIMEOUT_S_MIN
         self._start_timers: dict[Child, asyncio.TimerHandle] = {}  # for processes that are not ready yet
-        self._failed_start_count = 0  # failed starts since a healthy process last exited
+        self._failed_start_count = 0  # rounds of failed starts since a healthy process last exited
+        self._round_failed_at = -inf  # monotonic time at which the last round was counted
         self._is_respawn_enabled = (
             False  # Whether missing processes are started. False before loading and after `close`.
         )
@@ -303,9 +305,8 @@ class ProcessManager:
             self._failed_start_count = 0
             self._start_missing()
         else:
-            self._back_off(
-                f"handler processes exit before they can be used: {describe_exit(child)}", _is_machine_at_fault(child)
-            )
+            reason = f"handler processes exit before they can be used: {describe_exit(child)}"
+            self._back_off(child.started_at, reason, _is_machine_at_fault(child))
 
     def retry_now(self) -> None:
         """Reset the backoff after failed starts, and start the missing processes immediately."""
@@ -326,7 +327,7 @@ class ProcessManager:
         try:
             child = self._start_child(self.setup)
         except OSError as error:
-            self._back_off(f"handler processes cannot be started: {error}", is_machine_at_fault=True)
+            self._back_off(time.monotonic(), f"handler processes cannot be started: {error}", is_machine_at_fault=True)
         else:
             self.children.append(child)
             self._start_timers[child] = self._loop.call_later(
@@ -346,9 +347,14 @@ class ProcessManager:
         if (timer := self._start_timers.pop(child, None)) is not None:
             timer.cancel()
 
-    def _back_off(self, reason: str, is_machine_at_fault: bool) -> None:
-        """Record a failed start, and schedule the next try with exponential backoff."""
-        self._failed_start_count += 1
+    def _back_off(self, started_at: float, reason: str, is_machine_at_fault: bool) -> None:
+        """Record a failed start, and schedule the next try with exponential backoff.
+
+        Concurrent starts count as one round, because one event, such as running out of memory, can fail them all.
+        """
+        if started_at >= self._round_failed_at:
+            self._failed_start_count += 1
+            self._round_failed_at = time.monotonic()
         if self._failed_start_count >= FAILURES_MAX:
             error = error_info(MACHINE_ERROR if is_machine_at_fault else "NoHandler", reason)
             # Deferred, so that the calls that were queued in the failed process are waiting again by then.
