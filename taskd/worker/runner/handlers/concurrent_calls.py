@@ -136,8 +136,9 @@ class ConcurrentCalls:
 
     def recall(self, keys: Collection[AttemptKey]) -> None:
         """Requeue those of these calls that are still waiting for a process."""
-        for request in [request for request in self._waiting_calls if request.key in keys]:
-            self._waiting_calls.remove(request)
+        recalled = [request for request in self._waiting_calls if request.key in keys]
+        self._waiting_calls = deque(request for request in self._waiting_calls if request.key not in keys)
+        for request in recalled:
             self._outcome_buffer.add(attempt_ended(request.key, Outcome.PREEMPTED, Report()))
 
     def _kill(self, key: AttemptKey) -> None:
