@@ -24,6 +24,7 @@ from taskd.api.service import (
     Service,
     StreamedBody,
 )
+from taskd.api.task_views import change_from_row
 from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
@@ -105,7 +106,7 @@ class FakeWatch:
                     self.waiting.add(task_id)
                 continue
             if TaskState(row.state).is_final:
-                self._ended.append(change_of(row))
+                self._ended.append(change_from_row(row))
             else:
                 self.waiting.add(task_id)
         service.watches.append(self)
@@ -139,16 +140,6 @@ class FakeWatch:
 
     def close(self) -> None:
         self._service.watches.remove(self)
-
-
-def change_of(row: TaskRow) -> Change:
-    record = decode_record(row.record)
-    last = record.attempts[-1] if record.attempts else None
-    return Change(
-        row.id, TaskState(row.state), row.changed_s, last.number if last else 0, last.worker if last else 0,
-        last.report if last else b"", record.reason or (last.reason if last else ""), row.commit_id, row.name,
-        row.owner, has_succeeded_twice=record.has_succeeded_twice,
-    )  # fmt: skip
 
 
 def upload_of(body: bytes) -> StreamedBody:
@@ -324,7 +315,7 @@ class FakeService:
         row = self.stored[row.id] = msgspec.structs.replace(row, **changes)
         if state.is_final:
             for watch in list(self.watches):
-                watch.notify(change_of(row))
+                watch.notify(change_from_row(row))
 
     # -- Service -------------------------------------------------------------------------------------------------------
 
