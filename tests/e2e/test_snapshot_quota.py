@@ -124,9 +124,15 @@ def test_unchanged_snapshot_data_is_kept_across_clean_and_purge_until_retry_succ
         stop.touch()
         assert retry.outcome(WAIT_S).is_success
         wait_until_deleted(cluster, snapshots[-1] - inherited)
-        if removal == "clean":  # The old task can still be retried, so its snapshot was retained while there was space.
-            taskd(["clean", first.id])
-        eventually(lambda: large not in stored_archives(cluster.head), WAIT_S)
+
+        def is_deleted() -> bool:
+            # The old task can still be retried, so its snapshot is retained until it is cleaned. A pruner pass that
+            # overlaps a clean renews that snapshot, and cleans then skip it for IDLE_S.
+            if removal == "clean":
+                taskd(["clean", first.id])
+            return large not in stored_archives(cluster.head)
+
+        eventually(is_deleted, WAIT_S)
 
 
 def test_four_tasks_filling_a_third_of_quota_keep_getting_snapshots(start: Start) -> None:

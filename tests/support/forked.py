@@ -94,6 +94,7 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
         archive_retention.SNAPSHOT_PRUNE_S = archive_retention.INTERVAL_S_MIN = minute_s / 2
         archive_deletion.PURGE_S = archive_retention.PURGE_S = 2 * minute_s
         archive_retention.UNREFERENCED_TTL_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
+        archive_retention.IDLE_S *= minute_s / 60
         snapshot_pruning.UNUSED_S *= minute_s / 60
         # On a busy machine a snapshot can take seconds, and the pause after it minutes.
         snapshotter.SNAPSHOT_SHARE = 1.0
