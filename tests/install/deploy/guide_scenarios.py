@@ -450,10 +450,11 @@ ON_NEW_MACHINES = {
             "taskd node drain": until("taskd node list | grep -q 'lab2.*worker'"),
             "taskd start --role scheduler": "for host in lab4 lab5; do ssh $host uv tool install ./taskd; done",
             "kill -HUP": until("ssh lab5 grep -q joined taskd-lab5.log"),
+            "kill $(cat": until("ssh lab5 grep -q reloaded taskd-lab5.log"),
         },
         prompts={"taskd node add": ("[y/N]", "n")},
         running={"taskd start --role scheduler": READY, "taskd start --role worker": "joined lab4"},
-        check="wait %1 && grep reloaded ~/taskd-lab5.log",
+        check="wait %1",
     ),
     "machines.md": GuideScenario(
         replacements={"ws{1..18}": "lab{4..5}", "git pull": """sed -i 's/^VERSION = "[^"]*/&.1/' taskd/version.py"""},
