@@ -376,6 +376,8 @@ def test_expired_results_are_evicted_after_worker_caches_when_both_share_disk(
         old = client.submit_command("head -c 40M /dev/urandom >out", data=["set"])
         old.result()
         eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
+        # unlink removes the data archive's name before it frees the 20 MiB. The cache, result and reserves use 90 MiB.
+        eventually(lambda: shutil.disk_usage(node.home).used < 100 * MIB)
         assert list(node.home.glob("worker/*/data-*/"))
         run_until_space_is_reclaimed()
         assert not list(node.home.glob("worker/*/data-*/"))
