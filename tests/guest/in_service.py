@@ -127,20 +127,25 @@ def test_daemon_code_is_locked_in_memory(client: Client, role: str) -> None:
 
 
 def test_sweep_that_exhausts_memory_succeeds(client: Client, swap: None, stays_responsive: None) -> None:
-    exhaust_memory(client, task_mib=TOTAL_MIB // 3)
+    array = exhaust_memory(client, task_mib=TOTAL_MIB // 3)
+    assert count_killed_attempts(client, array) <= SLOTS
     assert "global_oom" not in run("dmesg"), "too little memory is reserved for the system"
 
 
 def test_sweep_succeeds_while_another_program_uses_memory_reserved_for_system(client: Client) -> None:
-    """As on a desktop, the machine runs out of memory before the tasks reach their limit."""
+    """As on a desktop, the machine runs out of memory before the tasks reach their limit.
+
+    The scheduler cannot see the other program. Once the sweep has the machine to itself, two of its tasks fit by their
+    estimates, so any of them may be OOM-killed and requeued.
+    """
     kills_before = run("dmesg").count("global_oom")
     with subprocess.Popen(allocate(120, "os.read(0, 1)"), shell=True, stdin=subprocess.PIPE):
         exhaust_memory(client, task_mib=TOTAL_MIB // 4)
     assert run("dmesg").count("global_oom") > kills_before
 
 
-def exhaust_memory(client: Client, task_mib: int) -> None:
-    """Run a sweep that exhausts memory, and assert that another user's task survives.
+def exhaust_memory(client: Client, task_mib: int) -> str:
+    """Run a sweep that exhausts memory, assert that another user's task survives, and return the sweep's ID.
 
     That task's process is the largest, so the OOM killer would choose it by size. One task of `task_mib` must fit next
     to it, or the sweep would wait for it to finish.
@@ -150,25 +155,32 @@ def exhaust_memory(client: Client, task_mib: int) -> None:
     ]
     Path("/entry.sh").write_text(f"for part in 1 2 3; do {allocate(task_mib // 3)} & done; wait")
     array = run("taskd submit --array 1-16 -- /bin/sh -c '. /entry.sh' {}").split()[0]
-    wait_unless_machine_is_needed(client, array)
+    wait_until_finished_or_blocked(client, array)
     assert [attempt["outcome"] for attempt in attempts_of(colleague)] == [None]
+    assert count_killed_attempts(client, array) <= SLOTS
     run(f"taskd cancel {colleague}")
     run(f"timeout 300 taskd wait {array} || {{ taskd list; taskd explain {array}; false; }}")
-    tasks = [client.find(f"{array}.{number}").info() for number in range(1, 17)]
-    killed = sum(bool(attempt.started) for task in tasks for attempt in task.attempts[:-1])
+    return array
+
+
+def count_killed_attempts(client: Client, array: str) -> int:
+    attempts = [attempt for number in range(1, 17) for attempt in client.find(f"{array}.{number}").info().attempts]
+    killed = sum(bool(attempt.started) and attempt.outcome not in (None, "ok") for attempt in attempts)
     print(f"\nkilled attempts: {killed}")
-    assert killed <= SLOTS
+    return killed
 
 
-def wait_unless_machine_is_needed(client: Client, array: str) -> None:
-    """Wait until the sweep has finished, or one of its tasks waits to run alone.
+def wait_until_finished_or_blocked(client: Client, array: str) -> None:
+    """Wait until the sweep has finished, or waits for memory that another task holds.
 
-    A task that restarts before its siblings have reached their full size can be OOM-killed a second time.
+    Which of these happens depends on when the OOM killer strikes. The margin of a task that was killed near its full
+    size exceeds the free memory, and a task that was killed twice needs the whole machine.
     """
     sweep = client.find(array)
     deadline = time.monotonic() + 300
     while not sweep.wait(timeout=5):
-        if "killed twice" in (reason := sweep.explain().text):
+        reason = sweep.explain().text
+        if re.match("0 of its tasks are running.*(for lack of memory|tasks of this sweep need)", reason):
             print(f"\n{reason}")
             return
         assert time.monotonic() < deadline, reason
