@@ -145,10 +145,11 @@ def test_sweep_succeeds_while_another_program_uses_memory_reserved_for_system(cl
 
 
 def exhaust_memory(client: Client, task_mib: int) -> str:
-    """Run a sweep that exhausts memory, assert that another user's task survives, and return the sweep's ID.
+    """Run a sweep that exhausts memory next to another user's task, and return the sweep's ID.
 
-    That task's process is the largest, so the OOM killer would choose it by size. One task of `task_mib` must fit next
-    to it, or the sweep would wait for it to finish.
+    Assert that the other task survives, although the OOM killer would choose its process by size, and that at most
+    `SLOTS` attempts are killed while it runs. It is then cancelled, because the sweep may be waiting for its memory.
+    One task of `task_mib` must fit next to it.
     """
     colleague = run(f"runuser -u bert -- taskd submit --memory 150MiB -- {allocate(125, 'time.sleep(9999)')}").split()[
         0
