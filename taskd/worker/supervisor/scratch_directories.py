@@ -13,7 +13,7 @@ import re
 import stat
 import time
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 import msgspec
@@ -96,6 +96,7 @@ class ScratchDirectories:
         self._is_measuring = False
         self._is_index_saved = True
         index = self._read_index()
+        self._indexed_names = set(index.kept)  # what the index on disk lists, including directories that are gone
         for name in filter(SCRATCH_NAME_PATTERN.fullmatch, os.listdir(path)):
             if name in index.kept:
                 self._retained[name] = index.kept[name]
@@ -205,13 +206,15 @@ class ScratchDirectories:
             ) is None
         return False
 
-    def acquire(self, name: str) -> str:
+    def acquire(self, name: str, *, is_read_only: bool = False) -> str:
         """Protect a directory from eviction until `release`, and return its path.
 
-        The index omits directories that are in use, so this marks it dirty if the directory is retained.
+        Unless `is_read_only`, its entry is first dropped from the index on disk, so that the directory counts as
+        unsaved work after a crash.
         """
         self._in_use[name] += 1
-        self._is_index_saved = self._is_index_saved and name not in self._retained
+        if name in self._indexed_names and not is_read_only:
+            self._replace_stale_index()
         return self._directory_path(name)
 
     def release(self, name: str) -> None:
@@ -249,11 +252,13 @@ class ScratchDirectories:
         if usage is None:
             self.unmeasured.add(name)
 
-    def protect(self, name: str) -> None:
-        """Treat a retained directory as unsaved work for the next UNSAVED_S_MAX, because a retry depends on it."""
-        self._retained[name].is_unsaved = True
-        self._retained[name].kept_utc = time.time()
-        self._is_index_saved = False
+    def protect(self, names: Collection[str]) -> None:
+        """Treat retained directories as unsaved work for the next UNSAVED_S_MAX, because retries depend on them."""
+        for name in names:
+            self._retained[name].is_unsaved = True
+            self._retained[name].kept_utc = time.time()
+        if names:
+            self._replace_stale_index()
 
     def mark_for_removal(self, name: str) -> None:
         """Mark a directory for removal by the next `clean_up`. Until then, `create` may reuse it for the same owner."""
@@ -388,7 +393,16 @@ class ScratchDirectories:
             temporary.touch(0o600)
             temporary.write_bytes(msgspec.msgpack.encode(index))
             temporary.replace(self._index_path)
+            self._indexed_names = set(index.kept)
             self._is_index_saved = True
+
+    def _replace_stale_index(self) -> None:
+        """Save the index now or, failing that, delete it. A stale entry would make unsaved work evictable."""
+        self._is_index_saved = False
+        self.save_index()
+        if not self._is_index_saved:
+            with contextlib.suppress(OSError):
+                self._index_path.unlink()
 
     def _read_index(self) -> _Index:
         try:

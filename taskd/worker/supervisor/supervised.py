@@ -213,7 +213,7 @@ class SupervisedProcess:
         with self._abort_on_error():
             try:
                 if self._directory_name:
-                    self._directory_path = self._directories.acquire(self._directory_name)
+                    self._directory_path = self._directories.acquire(self._directory_name, is_read_only=start.is_reader)
                     if not start.reuses_directory:
                         self._directories.create(self._directory_name, key.user, protects_displaced=start.is_fallback)
                 cache_paths = self._acquire_cache_paths(key, cache) if start.cached else _NO_CACHE_PATHS

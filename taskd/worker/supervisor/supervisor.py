@@ -296,12 +296,14 @@ class Supervisor:
         them as unsaved work instead, so that they are kept for a retry that depends on them.
         """
         states: list[DirectoryState] = []
+        to_protect = []
         for name in map(self._scratch_directories.resolve_name, query.directories):
             states.append(self._scratch_directories.state(name))
             if query.should_remove and states[-1] == "kept":
                 self._scratch_directories.remove(name)
             elif query.should_protect and states[-1] != "gone":
-                self._scratch_directories.protect(name)
+                to_protect.append(name)
+        self._scratch_directories.protect(to_protect)
         return states
 
     def last_uses(self, query: UseQuery) -> list[LastUse | None]:

@@ -61,6 +61,10 @@ def keep(directories: ScratchDirectories, fence: str, *, is_unsaved: bool = Fals
     return name
 
 
+def ranks_after_crash(parent: Path) -> dict[str, Rank]:
+    return {item.name: item.rank for item in directories_in(parent).list_items()}
+
+
 def test_scratch_directory_sizes_and_eviction_priorities_survive_supervisor_restart(tmp_path: Path) -> None:
     first = directories_in(tmp_path)
     keep(first, "1")
@@ -83,10 +87,38 @@ def test_directory_protected_after_listing_is_not_evicted_and_stays_protected_on
     name = keep(directories, "1")
     directories.save_index()
     listed = directories.list_items()
-    directories.protect(name)
+    directories.protect([name])
     directories.evict(listed)
+    assert ranks_after_crash(tmp_path) == {name: Rank.UNSAVED}
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+@pytest.mark.parametrize("origin", ["directory", "snapshot", "snapshot after eviction"])
+def test_directory_of_retry_is_unsaved_after_crash(tmp_path: Path, origin: str, has_restarted: bool) -> None:
+    directories = directories_in(tmp_path)
+    retried, other = keep(directories, "1"), keep(directories, "2")
     directories.save_index()
-    assert [item.rank for item in directories_in(tmp_path).list_items()] == [Rank.UNSAVED]
+    if origin == "snapshot after eviction":
+        directories.remove(retried)
+    if has_restarted:
+        directories = directories_in(tmp_path)
+
+    directories.acquire(retried)
+    if origin != "directory":
+        directories.create(retried, TaskIdentity.current())
+    directories.on_command_started(retried)
+
+    ranks = ranks_after_crash(tmp_path)
+    assert (ranks[retried], ranks[other]) == (Rank.UNSAVED, Rank.RESULT)
+
+
+def test_directory_of_retry_is_unsaved_after_crash_if_index_cannot_be_written(tmp_path: Path) -> None:
+    directories = directories_in(tmp_path)
+    name = keep(directories, "1")
+    directories.save_index()
+    (tmp_path / "tasks.new").mkdir()
+    directories.acquire(name)
+    assert ranks_after_crash(tmp_path) == {name: Rank.UNSAVED}
 
 
 def test_directory_used_after_being_listed_for_eviction_is_not_evicted(tmp_path: Path) -> None:
