@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from taskd.schema.tasks import UNFINISHED
+from taskd.util.system.paths import files_socket
 from tests.support.cluster import START_TIMEOUT_S, Cluster, eventually, free_port, stop_supervisor, supervisor_pid
 from tests.support.file_server_pid import find_file_server_pid
 from tests.support.runner_harness import descendants
@@ -117,6 +118,7 @@ class RebootableCluster:
     @contextmanager
     def stalled_uploads(self) -> Iterator[None]:
         """Stall uploads, so that small files take as long as large ones would."""
+        self._activate_file_server()
         file_server_pid = find_file_server_pid(self.head)
         os.kill(file_server_pid, signal.SIGSTOP)
         try:
@@ -143,6 +145,14 @@ class RebootableCluster:
         """Return the program of the task's next attempt, or None if the task finishes instead."""
         eventually(lambda: self._has_started(previous.name) or self.task(previous)["state"] not in UNFINISHED)
         return self.wait_for_start(previous.name) if previous.name in self._started else None
+
+    def _activate_file_server(self) -> None:
+        """The scheduler's file server is socket-activated, and may have had no request since the last boot."""
+        with socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(START_TIMEOUT_S)
+            connection.connect(files_socket(str(self.head.socket)))
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            assert connection.recv(1)
 
     def _has_started(self, name: str) -> bool:
         while select.select([self._listener], [], [], 0)[0]:
