@@ -170,16 +170,18 @@ class ScratchDirectories:
         """Move a retained directory out of the way of a new attempt that needs its name. Raises OSError.
 
         It is renamed after the last attempt that ran in it, so that it can still be fetched. It is protected from
-        eviction as unsaved work if it already was, or if `protects` is set. Each task has at most one such protected
-        directory, so any earlier one becomes evictable.
+        eviction as unsaved work if it already was, or if `protects` is set. It then supersedes the task's earlier
+        displaced directories, which become evictable. One without a holder supersedes nothing, because it may be the
+        remains of an interrupted restore.
         """
-        new_name = self.holders.get_holder(name) or f"{_owner_prefix(name)}-{os.urandom(8).hex()}"
+        holder = self.holders.get_holder(name)
+        new_name = holder or f"{_owner_prefix(name)}-{os.urandom(8).hex()}"
         os.rename(self._directory_path(name), self._directory_path(new_name))
         self.holders.remove(name)
         displaced = self._retained.pop(name)
         if protects or displaced.is_unsaved:
             for other in self._retained.values():
-                if other.displaced_from == name:
+                if holder is not None and other.displaced_from == name:
                     other.is_unsaved = False
             displaced = replace(displaced, is_unsaved=True, kept_utc=time.time())
         self._retained[new_name] = replace(displaced, displaced_from=name)
@@ -403,6 +405,7 @@ class ScratchDirectories:
         if not self._is_index_saved:
             with contextlib.suppress(OSError):
                 self._index_path.unlink()
+                self._indexed_names.clear()
 
     def _read_index(self) -> _Index:
         try:

@@ -121,6 +121,24 @@ def test_directory_of_retry_is_unsaved_after_crash_if_index_cannot_be_written(tm
     assert ranks_after_crash(tmp_path) == {name: Rank.UNSAVED}
 
 
+@pytest.mark.parametrize(("has_started", "rank"), [(False, Rank.UNSAVED), (True, Rank.RESULT)])
+def test_displaced_directory_stays_protected_until_later_attempt_has_started(
+    tmp_path: Path, has_started: bool, rank: Rank
+) -> None:
+    first_attempt, second_attempt = (scratch_name(DirectoryId("ann", "scheduler", fence)) for fence in "12")
+    directories = directories_in(tmp_path)
+    name = keep(directories, "chain", is_unsaved=True)
+    directories.holders.set_holder(name, first_attempt, "1")
+    directories.create(name, TaskIdentity.current())
+    if has_started:
+        directories.holders.set_holder(name, second_attempt, "2")
+    directories.save_index()
+
+    restarted = directories_in(tmp_path)
+    restarted.create(name, TaskIdentity.current())
+    assert {item.name: item.rank for item in restarted.list_items()}[first_attempt] == rank
+
+
 def test_directory_used_after_being_listed_for_eviction_is_not_evicted(tmp_path: Path) -> None:
     directories = directories_in(tmp_path)
     idle, entered, changed = (keep(directories, fence) for fence in "123")
