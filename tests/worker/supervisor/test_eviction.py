@@ -121,6 +121,14 @@ def test_directory_of_retry_is_unsaved_after_crash_if_index_cannot_be_written(tm
     assert ranks_after_crash(tmp_path) == {name: Rank.UNSAVED}
 
 
+def test_directory_being_read_stays_evictable_after_crash(tmp_path: Path) -> None:
+    directories = directories_in(tmp_path)
+    name = keep(directories, "1")
+    directories.save_index()
+    directories.acquire(name, is_read_only=True)
+    assert ranks_after_crash(tmp_path) == {name: Rank.RESULT}
+
+
 @pytest.mark.parametrize(("has_started", "rank"), [(False, Rank.UNSAVED), (True, Rank.RESULT)])
 def test_displaced_directory_stays_protected_until_later_attempt_has_started(
     tmp_path: Path, has_started: bool, rank: Rank
