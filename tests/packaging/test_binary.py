@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
+from taskd.worker.supervisor.main import IDLE_S_MAX
 from tests.packaging.bare_root import BareDaemon, BareRoot
 from tests.support.cluster import eventually
 
@@ -113,7 +114,8 @@ def test_binary_works_without_python(root):
         assert json.loads(squared.stdout)["result"] == [1, 4, 9]
     finally:
         assert daemon.stop() == 0
-    assert os.listdir(root.path / "tmp") == []
+    # The supervisor may exit after the daemon, but must not wait for its idle timeout.
+    eventually(lambda: os.listdir(root.path / "tmp") == [], IDLE_S_MAX / 2)
 
 
 @pytest.mark.parametrize("root", ["file"], indirect=True)
