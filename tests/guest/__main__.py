@@ -2,7 +2,7 @@
 
 Needs qemu-system-x86_64 (`apt install qemu-system-x86`), busybox-static and a kernel: TASKD_GUEST_KERNEL, or Debian's
 cloud kernel, which is downloaded with apt-get. The guest has no disk and no network, only an initramfs with this
-Python, taskd and the tests. It takes 30 seconds without KVM.
+Python, taskd and the tests. It takes several minutes without KVM.
 
 A second guest boots Debian from a disk, installs the service and runs in_service.py. That needs root and debootstrap,
 and takes 20 minutes. Any arguments are passed to its pytest, in which case only this guest runs.
