@@ -295,7 +295,8 @@ class FileSafety(RuleBasedStateMachine):
             self.model.check_deletions(job, after)
 
     def on_started(self, job: JobModel, task: TaskModel, program: Program) -> None:
-        origin = self.cluster.attempt(program)["origin"]
+        # The worker may report the origin after the start.
+        origin = eventually(lambda: self.cluster.attempt(program)["origin"]) if job.resumes else ""
         self.history.append(f"# {task.name} starts: {origin or program.attempt}")
         if job.resumes and task.name in self.programs:
             displaced: Files = {}
