@@ -1,13 +1,11 @@
 """A root filesystem with only libc and zlib, for testing programs that claim to need nothing else."""
 
-import contextlib
 import os
 import shutil
-import signal
 import subprocess
 from pathlib import Path
 
-from tests.support.cluster import Daemon, eventually
+from tests.support.cluster import Daemon, stop_supervisor
 
 # Present on every Debian system: glibc, and zlib, which dpkg itself needs.
 LIBRARIES = ("libz.so.1", "libc.so.6", "libm.so.6", "libdl.so.2", "libpthread.so.0", "librt.so.1", "libutil.so.1")
@@ -51,18 +49,9 @@ class BareRoot:
         return subprocess.run(self.command(*args), env=env, check=False, timeout=timeout_s, **CAPTURED)
 
     def close(self) -> None:
-        """Unmount /proc, and kill the processes left in the chroot, such as a supervisor that outlives its daemon."""
+        # Lazily, because a supervisor that outlives its daemon may have files in /proc open.
         subprocess.run(["umount", "--lazy", self.path / "proc"], check=True)
-        eventually(lambda: self._kill_processes() == 0)
-
-    def _kill_processes(self) -> int:
-        killed = 0
-        for process in Path("/proc").glob("[0-9]*"):
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-                if (process / "root").readlink() == self.path:
-                    os.kill(int(process.name), signal.SIGKILL)
-                    killed += 1
-        return killed
+        stop_supervisor(self.path / "work" / "node")
 
 
 class BareDaemon(Daemon):
