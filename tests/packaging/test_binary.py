@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 from taskd.version import VERSION
-from taskd.worker.supervisor.main import IDLE_S_MAX
 from tests.packaging.bare_root import BareDaemon, BareRoot
 from tests.support.cluster import eventually
 
@@ -114,8 +113,7 @@ def test_binary_works_without_python(root):
         assert json.loads(squared.stdout)["result"] == [1, 4, 9]
     finally:
         assert daemon.stop() == 0
-    # The supervisor may exit after the daemon, but must not wait for its idle timeout.
-    eventually(lambda: os.listdir(root.path / "tmp") == [], IDLE_S_MAX / 2)
+    assert os.listdir(root.path / "tmp") == []
 
 
 @pytest.mark.parametrize("root", ["file"], indirect=True)
