@@ -26,7 +26,7 @@ from taskd.util.formats.limits import (
 )
 from taskd.util.formats.problem import Problem, one_line
 
-PROTOCOL_VERSION = 25  # Nodes with a different version are rejected: see "Versions" in docs/protocol.md.
+PROTOCOL_VERSION = 26  # Nodes with a different version are rejected: see "Versions" in docs/protocol.md.
 
 TaskId = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StoreId = Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -290,7 +290,8 @@ class ServiceInfo(MessageValue, frozen=True):
     """An instance of a service. Its worker accepts calls of `types` only while `state` is "up".
 
     `max_concurrent` (0: no limit) limits in-flight calls across all its types. `timeout_s` (0: none) and `retries`
-    apply to tasks that do not set their own. `url` is for display, and has no secrets.
+    apply to tasks that do not set their own. `url` is for display, and has no secrets. `abandoned_calls` still count
+    against `max_concurrent`: their attempts have finished, but the service has not responded.
     """
 
     name: PrintableName
@@ -300,6 +301,7 @@ class ServiceInfo(MessageValue, frozen=True):
     timeout_s: Annotated[float, Meta(ge=0, le=DURATION_S_MAX)] = 0.0
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] = 0
     url: PrintableName = ""
+    abandoned_calls: Annotated[int, Meta(ge=0, le=SERVICE_CONCURRENCY_MAX)] = 0
 
 
 # The machine-readable form of `Offer.unavailable_reason`. With "disk", the worker still accepts `taskd exec` tasks.
@@ -485,13 +487,17 @@ class AttemptDevices(MessageValue, frozen=True):
 
 
 class AttemptEnded(MessageValue, frozen=True):
-    """How an attempt finished. `outcome` is an Outcome, and `report` is a msgpack-encoded Report."""
+    """How an attempt finished. `outcome` is an Outcome, and `report` is a msgpack-encoded Report.
+
+    `declared_retries` are those of the service instance or handler that ran it, if the task inherits its retries.
+    """
 
     key: AttemptKey
     outcome: Annotated[int, Meta(ge=0, le=255)]
     started_utc: Timestamp  # 0 if the attempt never started.
     ended_utc: Timestamp
     report: bytes = b""
+    declared_retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] = 0
 
 
 # -- Both directions ---------------------------------------------------------------------------------------------------

@@ -76,7 +76,8 @@ def test_queued_tasks_still_reference_their_dependencies(
 NON_PLACEMENT_FIELDS = {
     "type", "name", "queue", "priority", "owner", "submitted_s", "argv", "shell", "http", "params",
     "timeout_s", "disables_timeout", "grace_s", "retries", "backoff", "labels", "retry_of", "secrets",
-    "not_before_utc", "after",  # Reflected in the state.
+    "inherits_retries", "key_source",
+    "not_before_utc", "delay_s", "after",  # Reflected in the state.
     "runs_alone",  # Reflected in the record.
     "array", "array_task",  # Reflected in the ID.
     "files", "software", "terminal", "port",  # Reflected in a constraint.

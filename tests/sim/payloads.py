@@ -59,6 +59,9 @@ FIELDS: dict[str, Any] = {
     "terminal": True,
     "port": True,
     "is_from_schedule": True,
+    "key_source": bytes(16),
+    "delay_s": 0.3,
+    "inherits_retries": True,
     "disables_timeout": True,
     "exec_of": ExecTarget(bytes(16), "1.1.1.1.1.00"),
 }

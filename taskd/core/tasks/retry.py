@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from itertools import takewhile
 from random import Random
 
+from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import Attempt, Backoff, Outcome, Record, TaskSpec, decode_report
 
 UNSTARTED_PER_LOSS = 10
@@ -13,6 +14,13 @@ UNAVAILABLE_S_MAX = 600.0  # This long after a task's first 503, each further 50
 UNAVAILABLE_DELAY_S_MAX = 30.0
 
 _UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE, Outcome.OK})
+
+
+def idempotency_key(task_id: bytes, spec: TaskSpec) -> bytes:
+    """Return the ID that identifies a task's work across its attempts and its manual retries."""
+    if not spec.key_source:
+        return task_id
+    return spec.key_source if spec.array_task is None else array_task_id(spec.key_source, spec.array_task.index)
 
 
 def is_failure(outcome: Outcome | None) -> bool:

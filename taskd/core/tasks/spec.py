@@ -399,6 +399,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     constraints: tuple[str, ...] = ()
     # When to run.
     not_before_utc: float = msgspec.field(default=0.0, name="not_before_s")
+    delay_s: float = 0.0  # only with `after`: how long the task waits once its dependencies are met
     # the task must have started by this time; 0: no deadline
     deadline_utc: float = msgspec.field(default=0.0, name="deadline_s")
     timeout_s: float = 0.0  # the time limit of one attempt; 0: none, but see `call_timeout_s`
@@ -406,10 +407,14 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     grace_s: float = 5.0  # the time between SIGTERM and SIGKILL
     # Retries.
     retries: int = 0
+    # Neither the submitter nor a known handler set `retries`, so the service or handler that ran the attempt does.
+    inherits_retries: bool = False
     backoff: Backoff = Backoff()
     on_lost: Literal["retry", "fail"] = "retry"
     labels: dict[str, str] = {}
     retry_of: bytes = b""  # the ID of the original task, if this task is a manual retry
+    # For a manual retry of work that has not succeeded: the task or array whose key it keeps. See `idempotency_key`.
+    key_source: bytes = b""
     # The names of the worker's secrets, by variable. Only runners get the values.
     secrets: dict[str, str] = {}
     # The task's dependencies. An array task has its array's, which are already satisfied.
