@@ -88,17 +88,20 @@ _SPEC_FIELDS = frozenset(
         "limits",
         "constraints",
         "not_before_utc",
+        "delay_s",
         "deadline_utc",
         "timeout_s",
         "disables_timeout",
         "grace_s",
         "retries",
+        "inherits_retries",
         "backoff",
         "on_lost",
         "owner",
         "origin",
         "submitted_s",
         "retry_of",
+        "key_source",
         "is_from_schedule",
     }
 )
@@ -255,6 +258,8 @@ class _RestrictedTasks:
         """Return these tasks' rows. Raises Forbidden if one has a type that the caller may not use."""
         rows = await self._tasks.rows(ids)
         for row in rows:
+            if not row.type:
+                raise Forbidden(f"the task {id_text(row.id)} belongs to another user, so this token may not read it")
             if not may_use_type(self._caller, row.type):
                 raise restriction_error(self._caller, f"read the task {id_text(row.id)}")
         return rows

@@ -121,7 +121,8 @@ ROUTES: tuple[Route, ...] = (
     ),
     Route(
         "GET", "/v1/tasks/{id}/results", results.results, "The results of an array, one line per task",
-        {NDJSON: (t.TaskResult,)}, (results.WITH_ARRAY, results.WITHOUT_METRICS, results.NUMBERS, results.PREFER),
+        {NDJSON: (t.TaskResult,)},
+        (results.WITH_ARRAY, results.WITH_HIDDEN, results.WITHOUT_METRICS, results.NUMBERS, results.PREFER),
         errors=_TASK_ERRORS, reads=selection.ids_in_path, allows_restricted=True,
     ),
     Route(

@@ -6,6 +6,7 @@ from functools import cache
 from typing import Any, cast
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from taskd.api.bodies import encode
@@ -60,7 +61,7 @@ from taskd.schema.tasks import (
     TaskView,
 )
 from taskd.util.formats.python_json import json_number
-from taskd.util.formats.urls import redact_password
+from taskd.util.formats.urls import redact_http_url, redact_password
 
 COMMAND_CHARS_MAX = 200
 HIDDEN = "(hidden)"
@@ -181,7 +182,7 @@ def command_text(spec: TaskSpec) -> str:
     elif spec.shell:
         text = spec.shell
     elif spec.http is not None:
-        text = f"{spec.http.method} {redact_password(spec.http.url)}"
+        text = f"{spec.http.method} {redact_http_url(spec.http.url)}"
     elif spec.type == NOTIFY and spec.after:
         text = f"notify after {short_id(spec.after[0].id)}" + (" and others" if len(spec.after) > 1 else "")
     elif spec.params in (b"", b"{}") or spec.type == "python":  # A function's params reference its archives.
@@ -198,15 +199,17 @@ def command_text(spec: TaskSpec) -> str:
 def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     """Return the detailed view of a task.
 
-    Only the owner and administrators see environment values, which may contain passwords, and archive names, because a
-    name is enough to read an archive. The params of a Python function task contain such names.
+    Only the owner and administrators see environment values, HTTP headers and query strings, which may contain
+    passwords, and archive names, because a name is enough to read an archive. The params of a Python function task
+    contain such names.
     """
     spec = decode_spec(row.spec)
     record = decode_record(row.record)
     if spec.owner != caller.user and not caller.is_admin:
         files = _hide_archive_names(spec.files) if spec.files is not None else None
         params = encode(HIDDEN) if spec.type == "python" else spec.params
-        spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files, params=params)
+        http = _hide_credentials(spec.http) if spec.http is not None else None
+        spec = replace(spec, env=dict.fromkeys(spec.env, HIDDEN), files=files, params=params, http=http)
     deciding = deciding_attempt(record)
     report = decode_report(deciding.report) if deciding is not None else NO_REPORT
     is_waiting = row.state in _DELAYED_STATES
@@ -230,6 +233,10 @@ def _metrics(row: TaskRow, spec: TaskSpec, record: Record, service: Service) -> 
     recorded = (metrics for attempt in attempts if (metrics := decode_report(attempt.report).metrics))
     latest = service.tasks.newest_metrics(row.id) or next(recorded, {})
     return {name: json_number(value) for name, value in latest.items()}
+
+
+def _hide_credentials(http: HttpCall) -> HttpCall:
+    return replace(http, url=redact_http_url(http.url), headers=dict.fromkeys(http.headers, HIDDEN))
 
 
 def _hide_archive_names(files: FilesSpec) -> FilesSpec:
@@ -301,6 +308,7 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "port": spec.port,
         "constraints": list(spec.constraints),
         "not_before": spec.not_before_utc or None,
+        "delay": spec.delay_s,
         "deadline": spec.deadline_utc or None,
         "timeout": spec.timeout_s,
         "grace": spec.grace_s,
@@ -392,6 +400,7 @@ def change_from_row(row: TaskRow) -> Change:
         reason_code=record.reason_code,
         run_s=last.ended_utc - last.started_utc if row.finished_s and last.started_utc else None,
         has_succeeded_twice=record.has_succeeded_twice,
+        is_hidden=not row.type,
     )
 
 
@@ -504,12 +513,13 @@ def _result(
             files = replace(files, name="", data=None)
     if not reason and report.exit_code and change.state == TaskState.FAILED:
         reason = report.error.message if report.error is not None else last_line(report.stderr_tail)
+    # No line breaks, because the result may become part of one line in a stream.
+    value = UNSET if change.is_hidden else _embedded_json(report.result.replace(b"\n", b" ").replace(b"\r", b" "))
     # Positional arguments, because a stream may have 100,000 results.
     return TaskResult(
         id_text(change.id),
         _STATE_NAMES[change.state],
-        # No line breaks, because the result may become part of one line in a stream.
-        _embedded_json(report.result.replace(b"\n", b" ").replace(b"\r", b" ")),
+        value,
         report.exit_code,
         report.signal,
         _error_view(report.error),
@@ -530,6 +540,7 @@ def _result(
         worker_name=worker_name,
         origins=origins,
         snapshot=snapshot,
+        hidden=change.is_hidden,
     )
 
 

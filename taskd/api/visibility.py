@@ -1,4 +1,4 @@
-"""Redacts other users' tasks when `[api] read = "own"` is set.
+"""Redacts other users' tasks unless `[api] read = "all"` is set.
 
 Every response is built from what `redact_row` returns: lists, results, output, events, and the file with the results of
 a task's dependencies. A new route therefore hides the right fields automatically.
@@ -114,6 +114,7 @@ def _redact_change(change: Change, user: str) -> Change:
         worker=change.worker,
         commit_id=change.commit_id,
         owner=change.owner,
+        is_hidden=True,
     )
 
 
@@ -136,8 +137,15 @@ def check_visible(row: TaskRow) -> None:
 
 
 def visible_owner(caller: Caller, service: Service) -> str | None:
-    """Return the only user whose tasks this caller may see, or None if the caller may see all tasks."""
-    return caller.user if service.reads_only_own_tasks and not caller.is_admin else None
+    """Return the only user whose tasks this caller may see, or None if ownership does not limit the caller.
+
+    On the local socket, a restricted user is limited by its type patterns instead: a service must read the earlier
+    steps of a chain, whoever submitted it.
+    """
+    is_local = not (caller.is_remote or caller.token)  # A relayed request has only the token's ID.
+    if not service.reads_only_own_tasks or caller.is_admin or (caller.allowlists and is_local):
+        return None
+    return caller.user
 
 
 def service_for_caller(caller: Caller, service: Service) -> Service:

@@ -45,7 +45,10 @@ class PreparedSubmission(NamedTuple):
 
     def submit(self, session: Session, request: HttpRequest) -> Any:
         """Send a submit request and return its JSON response, uploading any input files that the leader is missing."""
-        return session.call(request) if self.files is None else json.loads(self.files.submit(request))
+        response = session.call(request) if self.files is None else json.loads(self.files.submit(request))
+        for warning in response.get("warnings", ()):
+            warn_once(sanitize(warning))
+        return response
 
     def explain_failure(self, reason: str) -> None:
         """Warn about local files and project parts that were not sent, if they could explain a failure `reason`."""

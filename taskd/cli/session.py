@@ -93,10 +93,8 @@ class Session:
     def _resolve_reference(self, reference: str, deadline: Deadline) -> list[str]:
         """Resolve one reference to full IDs. Any array of a sweep, such as a retry, resolves to the sweep itself."""
         if may_select_several(reference):
-            ids = [
-                json.loads(line)["id"]
-                for line in self.transport.lines(endpoints.results(reference, with_array=True), deadline)
-            ]
+            request = endpoints.results(reference, with_array=True, with_hidden=True)
+            ids = [json.loads(line)["id"] for line in self.transport.lines(request, deadline)]
             # If the reference turns out to be a whole sweep, the sweep's own line comes first.
             return ids[:1] if is_array(ids[0]) else ids
         if _FULL_ID.fullmatch(reference) and not is_array(reference):

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import TYPE_CHECKING
 
 import click
-from msgspec import to_builtins
+from msgspec import UNSET, to_builtins
 from msgspec.structs import replace
 
 from taskd.cli.commands.cancel import RETRIED_STATES
@@ -153,7 +153,8 @@ class TaskWaiter:
 
     def print_json(self) -> None:
         """Print one document for a single task, or one line per task for several."""
-        completed = [self.results[task_id] for task_id in self._ids if task_id in self.results]
+        finished = (self.results[task_id] for task_id in self._ids if task_id in self.results)
+        completed = [replace(result, result=UNSET) if result.hidden else result for result in finished]
         if len(self._ids) == 1 and completed:
             print_json(completed[0])
         else:
@@ -211,7 +212,7 @@ class TaskWaiter:
         if is_array(result.id) and (sweep := self._session.find(endpoints.task(result.id), TaskDetail)):
             self._sweeps[result.id] = sweep
             self._progress.on_count(result.id, sweep.count or {})
-            if not self._is_quiet and result.reason_code != "dependency":
+            if not (self._is_quiet or result.hidden) and result.reason_code != "dependency":
                 self._prepare_sweep_summary(sweep)
         if self._run_label and not self._is_quiet and result.reason_code != "dependency":
             self._progress.clear()

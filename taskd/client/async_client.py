@@ -334,7 +334,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
         handles = []
         for chunk in submission.make_chunks(head, params):
             assert chunk.body is not None
-            await self.transport.request(endpoints.submit(chunk.body))
+            responses.read_accepted(await self.transport.request(endpoints.submit(chunk.body)))
             handles += [AsyncHandle(self, task_id) for task_id in chunk.ids]
         return handles
 
@@ -394,7 +394,7 @@ class AsyncClient(BaseClient[AsyncTransport]):
             self._batch.tasks[handle] = body
         else:
             response = await self._send_submission(body, has_files)
-            (handle.id,) = responses.decode_affected(response).ids  # The leader assigns array IDs.
+            (handle.id,) = responses.read_accepted(response).ids  # The leader assigns array IDs.
         return handle
 
     async def _resolve_files(

@@ -646,7 +646,7 @@ class Client(BaseClient[Transport]):
         handles = []
         for chunk in submission.make_chunks(head, params):
             assert chunk.body is not None
-            self.transport.request(endpoints.submit(chunk.body))
+            responses.read_accepted(self.transport.request(endpoints.submit(chunk.body)))
             handles += [Handle(self, task_id) for task_id in chunk.ids]
         return handles
 
@@ -705,7 +705,7 @@ class Client(BaseClient[Transport]):
             self._batch.tasks[handle] = body
         else:
             response = self.files.submit(endpoints.submit(body))
-            (handle.id,) = responses.decode_affected(response).ids  # The leader assigns array IDs.
+            (handle.id,) = responses.read_accepted(response).ids  # The leader assigns array IDs.
         return handle
 
     # -- Waiting -------------------------------------------------------------------------------------------------------

@@ -173,12 +173,15 @@ def task_with_stored(task_id: str) -> HttpRequest:
     return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}?with_stored=true")
 
 
-def results(task_id: str, *, with_array: bool = False) -> HttpRequest:
+def results(task_id: str, *, with_array: bool = False, with_hidden: bool = False) -> HttpRequest:
     """Stream one line per task that `task_id` selects, with its result or current state.
 
-    If `task_id` selects a whole sweep, `with_array` adds a first line for the sweep itself.
+    If `task_id` selects a whole sweep, `with_array` adds a first line for the sweep itself. With `with_hidden`, another
+    user's tasks are listed without their results, instead of being an error.
     """
-    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results" + ("?with_array=1" if with_array else ""))
+    flags = {"with_array": with_array, "with_hidden": with_hidden}
+    query = "&".join(f"{name}=1" for name, is_set in flags.items() if is_set)
+    return HttpRequest("GET", f"/v1/tasks/{quote(task_id)}/results" + (f"?{query}" if query else ""))
 
 
 def curves(task_id: str) -> HttpRequest:

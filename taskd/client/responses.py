@@ -1,19 +1,29 @@
 """Decodes daemon responses into `taskd.schema` classes, and defines Result, which can raise a task's error."""
 
+import logging
 from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from taskd.client.arrays import short_id
-from taskd.client.errors import TaskCancelled, TaskError, TaskExpired, TaskFailed, TaskTimedOut
-from taskd.errors import NO_RESPONSE_TYPE
+from taskd.client.errors import ApiError, TaskCancelled, TaskError, TaskExpired, TaskFailed, TaskTimedOut
+from taskd.errors import NO_RESPONSE_TYPE, Forbidden
 from taskd.schema.cluster import ClusterView, Handlers, Nodes, Queues, QueueView
 from taskd.schema.curves import TaskCurves
 from taskd.schema.directories import Cleaned, DirectoryListing
 from taskd.schema.schedules import ScheduleView
 from taskd.schema.services import ServiceList
-from taskd.schema.tasks import AffectedTasks, ErrorView, Explanation, OutputPart, TaskDetail, TaskPage, TaskResult
+from taskd.schema.tasks import (
+    Accepted,
+    AffectedTasks,
+    ErrorView,
+    Explanation,
+    OutputPart,
+    TaskDetail,
+    TaskPage,
+    TaskResult,
+)
 from taskd.schema.usage import UsageReport
 
 
@@ -49,6 +59,7 @@ class Result(TaskResult, frozen=True):
         origins: With `resume`: what each attempt resumed from, except those with nothing to resume.
         snapshot: With `resume`, unless the task succeeded: the latest snapshot of its directory, and when it was
             `taken`.
+        hidden: Whether this is another user's task, of which you may see only the state. `value` then raises.
     """
 
     @property
@@ -67,10 +78,15 @@ class Result(TaskResult, frozen=True):
             TaskCancelled: The task was cancelled.
             TaskTimedOut: The task ran longer than its `timeout` option.
             TaskExpired: The task had not started by its `deadline`.
+            ApiError: The task succeeded, but it belongs to another user, and its result is hidden.
         """
         error = self.exception()
         if error is not None:
             raise error
+        if self.hidden:
+            task = short_id(self.id, self.array, self.index)
+            problem = f"task {task} belongs to another user; only its owner and administrators can see its result"
+            raise ApiError(Forbidden.status, Forbidden.code, problem)
         return self.result
 
     def each(self, count: int) -> list[Result]:
@@ -140,6 +156,15 @@ def decode_wait_line(line: bytes) -> Result:
         return Result(id="", state="")
 
 
+def read_accepted(response: bytes) -> Accepted:
+    """Decode the response to a submission, and log its warnings."""
+    accepted = _decode_accepted(response)
+    for warning in accepted.warnings:
+        logging.getLogger("taskd").warning("%s", warning)
+    return accepted
+
+
+_decode_accepted = msgspec.json.Decoder(Accepted).decode
 decode_affected = msgspec.json.Decoder(AffectedTasks).decode
 decode_cleaned = msgspec.json.Decoder(Cleaned).decode
 decode_cluster = msgspec.json.Decoder(ClusterView).decode

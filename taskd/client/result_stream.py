@@ -228,6 +228,10 @@ class ResultReader[Decoded: ResultLine]:
         document = json.loads(line)
         if "ids" in document:
             self._submission = None  # The tasks are accepted, so further requests only wait for results.
+            for warning in document.get("warnings", ()):
+                import logging  # noqa: PLC0415 # It would slow down the start of `taskd run`.
+
+                logging.getLogger("taskd").warning("%s", warning)
         if progress := document.get("count") or document.get("progress"):
             self.has_progressed = True
             if self._on_progress is not None:

@@ -18,7 +18,7 @@ from taskd.client.draft import TaskDraft
 from taskd.client.endpoints import Chunk, ProgressCallback, batch_bodies
 from taskd.client.grid import check_parameter_use
 from taskd.client.ids import new_id
-from taskd.client.responses import decode_affected
+from taskd.client.responses import read_accepted
 from taskd.client.user_settings import notify_address
 from taskd.client.windows import IS_WINDOWS, worker_path
 from taskd.util.formats.json_form import to_json
@@ -169,7 +169,7 @@ class Batch:
 
     def on_accepted(self, response: bytes) -> None:
         """Set the handles' IDs from the daemon's response."""
-        for handle, task_id in zip(self.tasks, decode_affected(response).ids, strict=True):
+        for handle, task_id in zip(self.tasks, read_accepted(response).ids, strict=True):
             handle.id = task_id
 
 

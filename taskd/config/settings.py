@@ -156,7 +156,7 @@ class ApiSection(Struct, frozen=True):
 
     socket_mode: Annotated[int, rules.file_mode()] = 0o660
     socket_group: Annotated[str, _GROUP] = "taskd"
-    read: Annotated[str, rules.one_of("all", "own")] = "all"
+    read: Annotated[str, rules.one_of("all", "own")] = "own"
     restricted_users: Annotated[dict[str, tuple[str, ...]], rules.table_of(TYPE_PATTERNS, rules.printable(255))] = {}
     body_bytes_max: Annotated[int, rules.size(1 << 16, 64 << 20)] = 16 << 20
     requests_per_s_max: Annotated[int, rules.integer(0, 1_000_000)] = 1000

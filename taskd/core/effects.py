@@ -174,6 +174,7 @@ class Change(Struct, frozen=True, gc=False):
     reason_code: ReasonCode = ""
     run_s: float | None = None  # in a final state: how long the deciding attempt ran, if it did
     has_succeeded_twice: bool = False
+    is_hidden: bool = False  # redacted for another user: see api/visibility.py
 
     @property
     def report_bytes(self) -> int:

@@ -93,9 +93,7 @@ class DaemonService:
         cluster_problems = ClusterProblems(shell, self._views, peers, files.server.replication_problems)
         self.problems = ProblemList(shell, peers, self._views.node_name, cluster_problems)
         self.problems.add_checks(self._views.problems)
-        self._metrics = NodeCollector(
-            shell, lambda: shell.mesh.reconnects, peers, self.problems.current, reads_only_own_tasks
-        )
+        self._metrics = NodeCollector(shell, lambda: shell.mesh.reconnects, peers, self.problems.current)
         self._relay = Relay(shell, calls, lambda request: dispatch(request, self.api, is_relayed=True))
         self._runners = runners
         self.registrations = runners.registrations if runners is not None else None

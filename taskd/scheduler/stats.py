@@ -24,10 +24,6 @@ class Histogram:
         self.counts[bisect_left(SECONDS_BOUNDS, value)] += 1
         self.sum += value
 
-    def merge(self, other: Histogram) -> None:
-        self.counts = [count + added for count, added in zip(self.counts, other.counts, strict=True)]
-        self.sum += other.sum
-
 
 class Stats:
     """Counters since the start of the process."""

@@ -43,7 +43,7 @@ class LiveWait(ResponseBody, frozen=True):
     `first`: the ID of one of the tasks, if known.
     """
 
-    type: str  # empty if users may see only their own tasks
+    type: str  # empty if the tasks have different types
     queue: str
     count: int
     reason: str

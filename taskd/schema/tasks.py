@@ -290,6 +290,7 @@ class Accepted(ResponseBody, frozen=True):
     ids: list[str]
     durability: Literal["local", "replicated"] = "local"
     existing: int = 0  # how many of the tasks already existed, matched by client-supplied ID or Idempotency-Key
+    warnings: tuple[str, ...] = ()  # for example, that the result of a task in `after` is hidden
 
 
 class ErrorView(ResponseBody, frozen=True):
@@ -396,6 +397,7 @@ class TaskResult(ResponseBody, frozen=True):
     note: str = ""
     origins: tuple[str, ...] = ()  # with `resume`: what each attempt resumed from, if there was anything
     snapshot: SnapshotFilesView | None = None
+    hidden: bool = False  # another user's task: `result` is omitted, and only the state and times are meaningful
 
 
 class ProgressView(ResponseBody, frozen=True):
@@ -558,6 +560,7 @@ class Plan(ResponseBody, frozen=True):
     commands: list[str] = []  # for a single array of commands: the first 20, as shell command lines
     explanation: Explanation | None = None  # for a single task: why it would wait if it were ready now
     examples: list[PlannedExample] = []  # one for each of `tasks`
+    warnings: tuple[str, ...] = ()  # those that the submission would return
 
 
 class Attempts(ResponseBody, frozen=True):

@@ -26,7 +26,7 @@ def expected_result(task: str, **fields: Any) -> dict[str, Any]:
         "reason": "", "attempts": 1, "provisional": False, "name": "", "index": None, "array": None,
         "files": None, "retried_as": None, "warnings": [], "parameters": {}, "seconds": ANY, "memory_peak": None,
         "reason_code": "", "leftover": None, "metrics": {}, "worker_name": "worker-a", "note": "", "origins": [],
-        "snapshot": None, **fields,
+        "snapshot": None, "hidden": False, **fields,
     }  # fmt: skip
 
 

@@ -12,7 +12,7 @@ def finished_by_outcome(lab: Lab) -> dict[str, float]:
     shell = SimpleNamespace(
         node=lab.hosts[1].node, is_leader=False, term=None, loop_lag=Histogram(), commit_seconds=Histogram(), store=None
     )
-    families = NodeCollector(shell, lambda: 0, list, list, hides_types=False).collect()
+    families = NodeCollector(shell, lambda: 0, list, list).collect()
     (family,) = (family for family in families if family.name == "taskd_tasks_finished")
     return {sample.labels["outcome"]: sample.value for sample in family.samples}
 

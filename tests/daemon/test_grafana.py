@@ -34,7 +34,7 @@ def labels_of(family: Metric) -> set[str]:
 
 
 async def test_grafana_uses_only_exported_metrics(head: Shell) -> None:
-    families = list(NodeCollector(head, lambda: 0, list, list, hides_types=False).collect())
+    families = list(NodeCollector(head, lambda: 0, list, list).collect())
     exported = {family.name + suffix: labels_of(family) for family in families for suffix in SUFFIXES[family.type]}
     assert {"taskd_durability", "taskd_commit_seconds_bucket"} <= exported.keys()
     dashboard = json.loads((GRAFANA / "dashboard.json").read_text())

@@ -431,7 +431,7 @@ async def test_failpoints_fire_before_and_after_send_journal_write_and_commit(mo
 
 async def test_metrics_reflect_node_state(head: Shell) -> None:
     await head.call(submitted(1, 2, 3))
-    text = NodeCollector(head, lambda: 4, list, list, hides_types=False).render().decode()
+    text = NodeCollector(head, lambda: 4, list, list).render().decode()
     lines = set(text.splitlines())
     assert 'taskd_tasks{queue="default",state="queued"} 3.0' in lines
     assert 'taskd_tasks_submitted_total{queue="default",type="command"} 3.0' in lines
@@ -451,7 +451,7 @@ async def test_metrics_report_lag_per_standby(head: Shell, monkeypatch: pytest.M
     assert head.node.scheduler is not None
     views = [StandbyView(5, "in_sync", 2, 0.5), StandbyView(6, "catching_up", 0, 0.0)]
     monkeypatch.setattr(head.node.scheduler, "standbys", lambda now: views)
-    lines = set(NodeCollector(head, lambda: 4, list, list, hides_types=False).render().decode().splitlines())
+    lines = set(NodeCollector(head, lambda: 4, list, list).render().decode().splitlines())
     assert 'taskd_replication_lag_commits{node="5"} 2.0' in lines
     assert 'taskd_replication_lag_seconds{node="5"} 0.5' in lines
     assert "taskd_standbys_in_sync 1.0" in lines

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.tasks.spec import ArraySpec, to_milli_units
 from taskd.daemon.status.live_feed import LiveFeed
-from taskd.daemon.status.summary import TaskRates, summarize, summarize_waits
+from taskd.daemon.status.summary import TaskRates, summarize, summarize_waits, without_requirements
 from taskd.protocol.messages import GpuUsage, Usage, id_text
 from taskd.scheduler.leader.explain import explain
 from taskd.schema.cluster import ClusterView
@@ -22,8 +22,8 @@ def counts_by_state(sim: CoreSimulation) -> dict[str, int]:
     return tasks
 
 
-def waits(sim: CoreSimulation, *, hides_types: bool = False) -> list[LiveWait]:
-    return summarize_waits(sim.scheduler, counts_by_state(sim), hides_types=hides_types)
+def waits(sim: CoreSimulation) -> list[LiveWait]:
+    return summarize_waits(sim.scheduler, counts_by_state(sim))
 
 
 def view(sim: CoreSimulation) -> ClusterView:
@@ -76,12 +76,15 @@ def test_array_tasks_not_yet_in_database_count_as_waiting() -> None:
     assert seen(sim).owners[0].waiting == 4999
 
 
-def test_summary_hides_task_types_if_users_may_see_only_their_tasks() -> None:
+def test_summary_for_other_users_shows_task_types_but_not_constraints() -> None:
     sim = CoreSimulation().cluster()
-    sim.submit(type="secret-project", queue="gpu")
-    (wait,) = waits(sim, hides_types=True)
-    assert (wait.type, wait.queue, wait.reason, wait.first) == ("", "gpu", "NoHandler", "")
-    assert "secret" not in wait.text
+    sim.submit(type="resize")
+    for constraint in ("project=hush", "customer=hush"):
+        sim.submit(constraints=(constraint,))
+    assert sum("hush" in wait.text for wait in waits(sim)) == 2
+    unfit, unserved = without_requirements(waits(sim))
+    assert (unfit.count, unfit.reason, "hush" in unfit.text) == (2, "NoMatchingNode", False)
+    assert (unserved.type, unserved.reason, "'resize'" in unserved.text) == ("resize", "NoHandler", True)
 
 
 def test_summary_reports_node_state_load_and_drain_reason() -> None:

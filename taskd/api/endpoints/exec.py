@@ -63,7 +63,12 @@ async def exec_after_end(request: ApiRequest, service: Service) -> ApiResponse:
     existing = await count_existing([task], service) if receipt.known else 0
     has_new_directory = not (fence or location.shared_directory)
     accepted = ExecAccepted(
-        [id_text(task.id)], receipt.durability, existing, worker.name, has_new_directory, omits_inputs
+        [id_text(task.id)],
+        receipt.durability,
+        existing,
+        worker_name=worker.name,
+        has_new_directory=has_new_directory,
+        omits_inputs=omits_inputs,
     )
     return bodies.json_response(
         accepted, audit_note=f"submitted {id_text(task.id)} in the directory of {id_text(row.id)}"

@@ -6,6 +6,8 @@ from functools import partial
 from itertools import chain, islice, pairwise
 from typing import NamedTuple
 
+from msgspec import UNSET
+
 from taskd.api.bodies import NDJSON, encode_lines
 from taskd.api.parameters import Flag, ListParameter
 from taskd.api.selection import ROW_BATCH_SIZE, find_array_tasks, find_row, find_states
@@ -13,6 +15,7 @@ from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.submit.arrays import parse_range
 from taskd.api.sweeps import Sweeps, state_without_row
 from taskd.api.task_views import parameters_by_index, result_from_row, result_with_metrics
+from taskd.api.visibility import check_visible
 from taskd.core.tasks.arrays import ARRAY_INDEX_MAX, array_task_index, is_array, short_id
 from taskd.core.tasks.sweeps import Sweep
 from taskd.errors import InvalidRequest, NotFound
@@ -25,6 +28,7 @@ NUMBERS = ListParameter(
     "numbers", f"Only these array tasks: up to {SELECTED_RANGES_MAX} indexes or ranges, such as 1-50,72"
 )
 WITH_ARRAY = Flag("with_array", "Start with a line for the array itself")
+WITH_HIDDEN = Flag("with_hidden", "For another user's task: return its state without a `result`, instead of an error")
 WITHOUT_METRICS = Flag("without_metrics", "Omit the metrics parsed from the output, and the workers of running tasks")
 PREFER = ListParameter("prefer", "For each index, prefer the latest task in these states, such as `succeeded`")
 
@@ -45,6 +49,8 @@ async def results(request: ApiRequest, service: Service) -> ApiResponse:
     view = result_from_row if WITHOUT_METRICS.read(request.query) else result_with_metrics
     build_result = partial(view, service=service, caller=request.caller)
     selection = await find_selection(request, service)
+    if not WITH_HIDDEN.read(request.query):
+        check_visible(selection if isinstance(selection, TaskRow) else selection.sweep.first.row)
     if isinstance(selection, TaskRow):
         return ApiResponse(content_type=NDJSON, body=encode_lines([build_result(selection)]))
     first = []
@@ -126,6 +132,7 @@ async def _result_lines(
 ) -> AsyncIterator[bytes]:
     """Yield JSON lines: the results in `first`, then one result per array task in `pages`."""
     parameters_for_index = parameters_by_index(sweep)
+    is_hidden = not sweep.first.row.type
 
     def placeholder_result(task_id: bytes) -> TaskResult:
         """Return a result for an unmaterialized array task, which is either queued or cancelled."""
@@ -133,7 +140,13 @@ async def _result_lines(
         array = sweep.array_with(index)
         state = state_without_row(array).display_name
         return TaskResult(
-            id_text(task_id), state, index=index, array=id_text(array.id), parameters=parameters_for_index(index)
+            id_text(task_id),
+            state,
+            result=UNSET if is_hidden else None,
+            index=index,
+            array=id_text(array.id),
+            parameters=parameters_for_index(index),
+            hidden=is_hidden,
         )
 
     if first:

@@ -7,10 +7,9 @@ from taskd.api.bodies import decode, error_body, json_response
 from taskd.api.parameters import DurationParameter, TextParameter
 from taskd.api.restrictions import check_registration, may_use_type, registration_forbidden_error
 from taskd.api.service import ApiRequest, ApiResponse, Caller, Service
-from taskd.api.visibility import visible_owner
 from taskd.config.services import InvalidDeclaration, read_declaration
 from taskd.errors import Conflict, Forbidden, InvalidRequest
-from taskd.schema.services import URL_CHARS_MAX, InstanceView, ServiceList, ServiceRequest
+from taskd.schema.services import URL_CHARS_MAX, InstanceView, ServiceRequest
 from taskd.util.formats.limits import WAIT_S_MAX
 from taskd.util.formats.urls import is_http_url
 
@@ -97,7 +96,7 @@ async def list_services(request: ApiRequest, service: Service) -> ApiResponse:
         types=[view for view in found.types if may_use_type(caller, view.type)],
         instances=[instance for instance in instances if instance.types],
     )
-    return json_response(found if visible_owner(caller, service) is None else _without_activity(found))
+    return json_response(found)
 
 
 def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:
@@ -108,15 +107,3 @@ def _visible_instance(instance: InstanceView, caller: Caller) -> InstanceView:
     types = [type for type in instance.types if may_use_type(caller, type)]
     statistics = instance.statistics if types == instance.types else None
     return replace(instance, url="", types=types, statistics=statistics)
-
-
-def _without_activity(found: ServiceList) -> ServiceList:
-    """Redact a service list for a caller who may see only their own tasks (`[api] read = "own"`).
-
-    Statistics are omitted, as are types without instances, which may be listed only because of other users' tasks.
-    """
-    return replace(
-        found,
-        types=[replace(view, statistics=None) for view in found.types if view.instances],
-        instances=[replace(instance, statistics=None) for instance in found.instances],
-    )

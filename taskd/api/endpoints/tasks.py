@@ -26,6 +26,7 @@ from taskd.api.selection import (
 from taskd.api.service import ApiRequest, ApiResponse, Service
 from taskd.api.stored_files import stored_files, submit_with_inputs
 from taskd.api.submit.arrays import array_ids
+from taskd.api.submit.hidden_dependencies import hidden_dependency_warnings
 from taskd.api.submit.idempotency import count_existing, ids_for_idempotency_key
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.validate import build_new_tasks
@@ -140,6 +141,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
             task_id_for_index = request_ids.id
             may_exist = b'"id"' in request.body
         tasks = await build_new_tasks(request, service, task_id_for_index)
+        warnings = await hidden_dependency_warnings(tasks, caller, service)
         count = len(tasks)
         tasks += notifications_for(tasks)
         # A list is accepted atomically, so check it for conflicts first. Resubmitting a single existing task is a
@@ -166,7 +168,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
             await count_existing(tasks, service)  # Raises Conflict if an existing task has different content.
         tasks.reverse()  # The next line frees the tasks one by one: freeing a long list in one go takes 40 ms.
         ids = await time_slicer.map(lambda _: tasks.pop().id, range(len(tasks)))
-        accepted = Accepted(await time_slicer.map(id_text, ids), receipt.durability, existing)
+        accepted = Accepted(await time_slicer.map(id_text, ids), receipt.durability, existing, warnings)
     audit_note = f"submitted {summarize_ids(accepted.ids)}"
     if is_stream:
         parts = stream_results(ids, wait_s, service, caller, encode(accepted) + b"\n")
@@ -198,7 +200,8 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     examples = await service.time_slicer.map(_planned_example, tasks)
     explanation = service.tasks.explain_spec(tasks[0].spec) if len(tasks) == 1 else None
     details = await service.time_slicer.map(lambda task: dry_run_detail(task, service), tasks)
-    return json_response(Plan(details, count, commands, explanation, examples))
+    warnings = await hidden_dependency_warnings(tasks, request.caller, service)
+    return json_response(Plan(details, count, commands, explanation, examples, warnings))
 
 
 def _first_commands(task: NewTask) -> list[str]:

@@ -9,7 +9,7 @@ from contextlib import closing
 from operator import attrgetter
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from taskd.api.bodies import NDJSON, decode, encode, encode_lines, error_line
 from taskd.api.ids import parse_id
@@ -20,6 +20,7 @@ from taskd.api.sweep_watch import watch_all
 from taskd.api.sweeps import Sweeps
 from taskd.api.task_views import build_results, result_with_worker
 from taskd.api.unmaterialized_tasks import rows_with_unmaterialized
+from taskd.api.visibility import check_visible
 from taskd.core.batches import batches
 from taskd.core.effects import Change
 from taskd.core.tasks.arrays import is_array
@@ -51,6 +52,7 @@ async def result(request: ApiRequest, service: Service) -> ApiResponse:
     """A task's result. With `wait`, respond when it finishes; otherwise its state shows whether it has finished."""
     wait_s = WAIT.read(request.query) or 0.0
     row = await Sweeps(service).with_sweep_state(await find_row(request, service))
+    check_visible(row)
     if TaskState(row.state).is_final or not wait_s:
         return ApiResponse(body=encode(result_with_worker(row, service, request.caller)))
     return await buffer_or_stream(_await_result(row.id, wait_s, service, request.caller), wait_s)
@@ -160,9 +162,7 @@ async def collect_results(
     if accepted is None:
         yield encode(Waited(results, pending))
     else:
-        yield encode(
-            AcceptedResults(accepted.ids, accepted.durability, accepted.existing, results=results, pending=pending)
-        )
+        yield encode(AcceptedResults(**asdict(accepted), results=results, pending=pending))
 
 
 async def stream_results(

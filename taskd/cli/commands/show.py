@@ -192,6 +192,7 @@ def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     return [
         ("submitted", instant_text(task.submitted, now_utc)),
         ("not before", instant_text(task.not_before, now_utc)),
+        ("delay", f"{duration_text(task.delay)} after its dependencies" if task.delay else ""),
         ("must start by", instant_text(task.deadline, now_utc)),
         ("next try", instant_text(task.due, now_utc) if task.finished is None else ""),
         ("finished", instant_text(task.finished, now_utc)),

@@ -372,6 +372,8 @@ def _show_plan(session: Session, prepared: PreparedSubmission, *, as_json: bool)
         plan = session.call(endpoints.plan(encode_json(tasks, "tasks")))
     except ApiError as error:
         raise to_usage_error(error, names=prepared.names) from None
+    for warning in plan.get("warnings", ()):
+        warn(sanitize(warning))
     if as_json:
         print_json(plan["tasks"] if len(tasks) > 1 else plan["tasks"][0])
     elif commands := plan.get("commands"):

@@ -5,7 +5,7 @@ from typing import Any
 import click
 
 from taskd.cli.commands.cancel import FINISHED_STATES
-from taskd.cli.exit_codes import TIMED_OUT
+from taskd.cli.exit_codes import OUTPUT_MISSING, TIMED_OUT
 from taskd.cli.output import warn
 from taskd.cli.parameters import DURATION
 from taskd.cli.selection import build_selector, filter_options, ids_argument
@@ -63,6 +63,9 @@ def wait(
     waiting.run(deadline)
     if as_json:
         waiting.print_json()
+        if any(result.hidden for result in waiting.results.values()):
+            warn("the results of other users' tasks are hidden. To wait only for their state, omit --json")
+            return waiting.exit_code or OUTPUT_MISSING
     return waiting.exit_code
 
 

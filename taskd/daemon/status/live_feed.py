@@ -16,7 +16,7 @@ from taskd.api.bodies import encode
 from taskd.api.service import Caller
 from taskd.core.tasks.spec import FAILED_STATES
 from taskd.daemon.shell import Shell
-from taskd.daemon.status.summary import TaskRates, summarize, summarize_waits
+from taskd.daemon.status.summary import TaskRates, summarize, summarize_waits, without_requirements
 from taskd.scheduler.scheduler import Scheduler
 from taskd.schema.cluster import ClusterView
 from taskd.schema.live import Live, LiveCurves, LiveWait
@@ -49,8 +49,8 @@ class LiveFeed:
         self._summary_ready = asyncio.Event()  # replaced with each summary
         self._readers = 0
         self._latest: Live | None = None
-        # the latest summary as JSON, per set of visible problems
-        self._encoded: dict[tuple[ProblemView, ...], bytes] = {}
+        # the latest summary as JSON, by the visible problems and whether tasks' requirements are hidden
+        self._encoded: dict[tuple[tuple[ProblemView, ...], bool], bytes] = {}
         self._refreshed_at = 0.0
         self._sent_at = 0.0
         self._next_step_at = 0.0
@@ -96,11 +96,14 @@ class LiveFeed:
             self._readers -= 1
 
     def _encoded_for(self, caller: Caller, live: Live) -> bytes:
-        """Return the summary as JSON, with only the problems that `caller` may see. Cached per distinct view."""
+        """Return the summary as JSON, with only the details that `caller` may see. Cached per distinct view."""
         problems = visible_problems(live.problems, caller.user, is_admin=caller.is_admin)
-        if problems not in self._encoded:
-            self._encoded[problems] = encode(replace(live, problems=problems))
-        return self._encoded[problems]
+        hides_requirements = self._reads_only_own_tasks and not caller.is_admin
+        key = (problems, hides_requirements)
+        if key not in self._encoded:
+            waits = without_requirements(live.waits) if hides_requirements else live.waits
+            self._encoded[key] = encode(replace(live, problems=problems, waits=waits))
+        return self._encoded[key]
 
     def _refresh(self, scheduler: Scheduler, now: float) -> None:
         """Rebuild the cluster summary, and wake its readers if it changed or the last one is RESEND_S old.
@@ -110,7 +113,7 @@ class LiveFeed:
         self._refreshed_at = now
         cluster = self._cluster()
         if now >= self._waits_due_at:
-            self._waits = summarize_waits(scheduler, cluster.tasks, hides_types=self._reads_only_own_tasks)
+            self._waits = summarize_waits(scheduler, cluster.tasks)
             self._waits_due_at = now + WAITS_BACKOFF_FACTOR * (time.monotonic() - now)
         self._update_rates(scheduler, now)
         live = summarize(scheduler, cluster, self._shell.utc(), self._rates, self._waits, self._curves)

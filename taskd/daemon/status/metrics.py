@@ -1,7 +1,7 @@
 """Prometheus metrics. They are computed at scrape time, so they cost nothing otherwise."""
 
 import contextlib
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 
@@ -31,14 +31,11 @@ class NodeCollector(Collector):
         reconnects: Callable[[], int],
         peers: Callable[[], Iterable[PeerView]],
         problems: Callable[[], Iterable[ProblemView]],
-        hides_types: bool,
     ) -> None:
-        """Collect metrics from these sources. With `hides_types`, task types are merged under an empty label."""
         self._shell = shell
         self._reconnects = reconnects
         self._peers = peers
         self._problems = problems
-        self._hides_types = hides_types
 
     def render(self) -> bytes:
         """Return the response body for `GET /metrics`."""
@@ -81,13 +78,13 @@ class NodeCollector(Collector):
         stats = scheduler.stats
         shell = self._shell
         submitted = CounterMetricFamily("taskd_tasks_submitted", "Tasks accepted.", labels=["type", "queue"])
-        yield self._by_type(submitted, stats.submitted.items())
+        yield _with_samples(submitted, stats.submitted.items())
         finished = CounterMetricFamily("taskd_tasks_finished", "Tasks finished.", labels=["type", "queue", "outcome"])
         finished_counts = (
             ((type, queue, _outcome_label(state, outcome)), count)
             for (type, queue, state, outcome), count in stats.finished.items()
         )
-        yield self._by_type(finished, finished_counts)
+        yield _with_sums(finished, finished_counts)
         lost = CounterMetricFamily("taskd_attempts_lost", "Attempts lost with their worker.", labels=["cause"])
         yield _with_samples(lost, (((cause,), count) for cause, count in stats.lost.items()))
         yield CounterMetricFamily("taskd_retries", "Attempts that were retries.", value=stats.retries)
@@ -96,7 +93,7 @@ class NodeCollector(Collector):
         )
         yield CounterMetricFamily("taskd_leader_changes", "Times this node took over.", value=stats.leader_changes)
         yield _histogram("taskd_task_wait_seconds", "From submission to the first dispatch.", stats.wait)
-        yield self._durations_by_type(stats.durations)
+        yield _durations_by_type(stats.durations)
         yield _histogram("taskd_commit_seconds", "How long commits took.", shell.commit_seconds)
         if shell.store is not None and not shell.store.is_shared:
             with contextlib.suppress(StoreError):  # The other metrics matter most while the disk is failing.
@@ -107,23 +104,6 @@ class NodeCollector(Collector):
             yield from self._task_and_worker_metrics(scheduler)
             yield from self._machine_metrics(scheduler)
             yield from self._replication_metrics(scheduler)
-
-    def _by_type(self, family: CounterMetricFamily, counts: Iterable[tuple[Sequence[str], int]]) -> Metric:
-        """Fill a counter whose first label is the task type. If types are private, sum them under an empty type."""
-        sums = Counter[tuple[str, ...]]()
-        for (type, *others), count in counts:
-            sums["" if self._hides_types else type, *others] += count
-        return _with_samples(family, sums.items())
-
-    def _durations_by_type(self, durations: dict[str, Histogram]) -> Metric:
-        """Build the histogram of attempt durations by task type. If types are private, merge them under ""."""
-        merged = defaultdict[str, Histogram](Histogram)
-        for type, histogram in durations.items():
-            merged["" if self._hides_types else type].merge(histogram)
-        family = HistogramMetricFamily("taskd_task_duration_seconds", "How long attempts ran.", labels=["type"])
-        for type, histogram in merged.items():
-            family.add_metric([type], _buckets(histogram), histogram.sum)
-        return family
 
     def _machine_metrics(self, scheduler: Scheduler) -> Iterator[Metric]:
         """Yield Prometheus gauges for each worker's machine load, free disk space and GPUs in use outside taskd."""
@@ -198,6 +178,21 @@ def _worker_state(worker: KnownWorker) -> str:
     if not worker.is_connected:
         return "lost"
     return "up" if worker.drain_reason is None else "drained"
+
+
+def _with_sums(family: CounterMetricFamily, counts: Iterable[tuple[tuple[str, ...], int]]) -> Metric:
+    """Fill a counter, adding up the counts that have the same labels."""
+    sums = Counter[tuple[str, ...]]()
+    for labels, count in counts:
+        sums[labels] += count
+    return _with_samples(family, sums.items())
+
+
+def _durations_by_type(durations: dict[str, Histogram]) -> Metric:
+    family = HistogramMetricFamily("taskd_task_duration_seconds", "How long attempts ran.", labels=["type"])
+    for type, histogram in durations.items():
+        family.add_metric([type], _buckets(histogram), histogram.sum)
+    return family
 
 
 def _with_samples[Family: (GaugeMetricFamily, CounterMetricFamily)](

@@ -180,7 +180,7 @@ def _unmaterialized_counts(scheduler: Scheduler) -> Counter[tuple[str, str, str]
     return counts
 
 
-def summarize_waits(scheduler: Scheduler, tasks: dict[str, int], *, hides_types: bool) -> list[LiveWait]:
+def summarize_waits(scheduler: Scheduler, tasks: dict[str, int]) -> list[LiveWait]:
     """Group the waiting tasks by reason. Tasks that can never run come first, then large groups.
 
     `tasks` counts the unfinished tasks by state. Only the CLASSES_MAX largest scheduling classes are examined.
@@ -196,30 +196,30 @@ def summarize_waits(scheduler: Scheduler, tasks: dict[str, int], *, hides_types:
         extra_count = unmaterialized.pop((scheduling_class.type, scheduling_class.queue, scheduling_class.owner), 0)
         waiting[scheduling_class] += extra_count
         unready["unmaterialized"] -= extra_count
-    waits = [
-        _explain_class_wait(scheduler, examined, waiting[examined], hides_types=hides_types)
-        for examined in scheduling_classes
-    ]
+    waits = [_explain_class_wait(scheduler, examined, waiting[examined]) for examined in scheduling_classes]
     waits += [_general_wait(count, *NOT_READY[state]) for state, count in unready.items() if count]
     if unexamined := sum(waiting.values()) - sum(waiting[examined] for examined in scheduling_classes):
         waits.append(_general_wait(unexamined, "Others", "for reasons that `taskd explain` shows"))
-    return sorted(_merge_by_reason(waits), key=lambda wait: (not wait.never, -wait.count))
+    return _merge_by_reason(waits)
 
 
-def _explain_class_wait(
-    scheduler: Scheduler, scheduling_class: SchedulingClass, count: int, *, hides_types: bool
-) -> LiveWait:
-    """Explain why a scheduling class's `count` ready tasks wait. `hides_types` omits the type and task ID."""
+def without_requirements(waits: list[LiveWait]) -> list[LiveWait]:
+    """Replace the explanations that quote a task's constraints or software, which are hidden from other users."""
+    return _merge_by_reason(
+        replace(wait, text=UNFIT_MESSAGE) if wait.reason == "NoMatchingNode" else wait for wait in waits
+    )
+
+
+def _explain_class_wait(scheduler: Scheduler, scheduling_class: SchedulingClass, count: int) -> LiveWait:
+    """Explain why a scheduling class's `count` ready tasks wait."""
     explanation = explain_ready(scheduler, scheduling_class)
-    first_id = None if hides_types else scheduler.task_cache.queue.first_task_id(scheduling_class)
+    first_id = scheduler.task_cache.queue.first_task_id(scheduling_class)
     return LiveWait(
-        type="" if hides_types else scheduling_class.type,
+        type=scheduling_class.type,
         queue=scheduling_class.queue,
         count=count,
         reason=explanation.reason,
-        text=UNFIT_MESSAGE
-        if hides_types and explanation.reason in ("NoHandler", "NoMatchingNode")
-        else explanation.text,
+        text=explanation.text,
         never=bool(explanation.fits) and all(fit.ever is False for fit in explanation.fits),
         left_s=None,
         first=id_text(first_id) if first_id else "",
@@ -231,7 +231,7 @@ def _general_wait(count: int, reason: str, text: str) -> LiveWait:
     return LiveWait(type="", queue="", count=count, reason=reason, text=text, never=False, left_s=None)
 
 
-def _merge_by_reason(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
+def _merge_by_reason(waits: Iterable[LiveWait]) -> list[LiveWait]:
     """Merge the groups that have the same reason. A group keeps a type or a queue only if all its tasks share it."""
     merged: dict[tuple[str, str, bool], LiveWait] = {}
     for wait in waits:
@@ -241,4 +241,4 @@ def _merge_by_reason(waits: Iterable[LiveWait]) -> Iterable[LiveWait]:
             type = existing.type if existing.type == wait.type else ""
             queue = existing.queue if existing.queue == wait.queue else ""
             merged[key] = replace(existing, type=type, queue=queue, count=existing.count + wait.count)
-    return merged.values()
+    return sorted(merged.values(), key=lambda wait: (not wait.never, -wait.count))

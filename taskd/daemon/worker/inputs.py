@@ -198,6 +198,7 @@ class InputFetcher:
                     target = f"/v1/tasks/{id_text(condition.id)}/results"
                     query = {"with_array": "true"} if with_arrays else {}
                     query["without_metrics"] = "true"  # Metrics are not needed here.
+                    query["with_hidden"] = "true"  # A task may depend on another user's task.
                     # A retry created after the condition was met must not leave a gap.
                     query["prefer"] = "finished" if condition.allows_failure else "succeeded"
                     await _write_body(await api(ApiRequest("GET", target, query, caller)), file)

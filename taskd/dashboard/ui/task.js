@@ -290,7 +290,7 @@ function projectText({ directory, environment, packages, pythons = [] }) {
 function fieldValue(name, value) {
   if (TIME_FIELDS.includes(name)) return html`${new Date(value * 1000).toLocaleString()}, ${relativeTime(value)}`;
   if (name === "resources") return Object.entries(value).map(([key, it]) => `${key} ${amount(key, it)}`).join(", ");
-  if (name === "timeout" || name === "grace") return duration(value);
+  if (["timeout", "grace", "delay"].includes(name)) return duration(value);
   if (name === "result") return html`<pre>${value}</pre>`;
   if (name === "argv") return html`<code>${shellLine(value)}</code>`;
   if (name !== "params" && Array.isArray(value)) return value.join(", ");

@@ -199,6 +199,8 @@ class Forwarder:
             half = len(rows) // 2
             halves = [await self._submit(database, part) for part in (rows[:half], rows[half:])]
             return all(halves)
+        for warning in response.get("warnings", ()):
+            self._log(warning)
         if self._is_replicated and response["durability"] != "replicated":
             return False
         await database.execute(_DELETE, [row["id"] for row in rows])
