@@ -214,7 +214,8 @@ class Handle(TaskReference["Client"]):
         Raises:
             ValueError: The task has not finished.
             InvalidRequest: The files cannot be sent again, for example because a path was deleted.
-            ApiError: Nothing is left to run (code "conflict"), or the daemon rejected the request for another reason.
+            ApiError: Nothing is left to run, an earlier retry has succeeded, or an upstream result was purged (all with
+                the code "conflict"), or the daemon rejected the request for another reason.
             NoDaemon: No daemon is responding. After ConnectionLost, the new task may or may not exist.
         """
         options = {

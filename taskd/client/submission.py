@@ -47,7 +47,8 @@ class Options(TypedDict, total=False):
         resources: The amounts of other resources to reserve, by name.
         exclusive: Run alone on a worker, with all its CPUs and GPUs.
         constraints: Conditions on the worker's labels, such as "distro=debian" or "arch!=arm64".
-        delay: How long after submission the task may start at the earliest.
+        delay: How long the task waits before it may start: from its submission or, with `after`, from when its
+            dependencies are met.
         at: The earliest start: a datetime, text such as "2026-03-01T09:00" or "tomorrow 09:00", or UTC seconds since
             1970. A datetime or text without a time zone is local time.
         deadline: How soon after submission the task must start. Otherwise it expires.

@@ -161,7 +161,7 @@ class Submission(RequestBody, frozen=True):
     terminal: bool = False  # The command starts when a client attaches to its terminal.
     port: bool = False  # `{port}` in the command and TASKD_PORT are set to a free loopback port on the worker.
     constraints: Annotated[tuple[Name, ...], Meta(max_length=CONSTRAINTS_MAX)] = ()
-    delay: Duration = 0.0
+    delay: Duration = 0.0  # With `after`, it counts from when the dependencies are met.
     at: Instant = 0.0
     deadline: Duration = 0.0  # the task must start within this time after its submission
     # 0: no timeout. If omitted: the handler's timeout, ten minutes for an HTTP call, and otherwise none.
@@ -199,7 +199,7 @@ class Submission(RequestBody, frozen=True):
     software: Name = ""  # the entry in the worker's [worker.software] to run the command with
     labels: Annotated[dict[Name, Name], Meta(max_length=64)] = {}
     # Tasks that must first succeed, finish in any state (`any:ID`), or finish unsuccessfully (`failed:ID`). `@name`
-    # refers to an earlier task in the same list.
+    # refers to the latest earlier task of that name in the same list.
     after: Annotated[tuple[Name, ...], Meta(max_length=DEPENDENCIES_MAX)] = ()
     # An Apprise URL to notify when the task finishes. Tasks in one request with the same URL share one message.
     notify: str = ""
@@ -496,6 +496,7 @@ class TaskDetail(TaskView, frozen=True):
     port: bool = False
     constraints: list[str] = []
     not_before: float | None = None
+    delay: float = 0.0  # seconds that the task waits once its dependencies are met
     deadline: float | None = None
     timeout: float = 0.0
     grace: float = 0.0
@@ -629,6 +630,21 @@ class SkippedDependent(ResponseBody, frozen=True):
     text: str
 
 
+class SkippedTask(ResponseBody, frozen=True):
+    """A selected task or sweep that was not retried.
+
+    `reason` is `retry_succeeded`, or `retry_purged` if the outcome of a call's retry is no longer known; `retried_as`
+    is that retry. It is `upstream_purged` if a call needs a result that was deleted. `text` explains the reason to
+    users.
+    """
+
+    id: str
+    name: str
+    reason: Literal["retry_succeeded", "retry_purged", "upstream_purged"]
+    text: str
+    retried_as: str | None = None
+
+
 class RetriedTasks(AffectedTasks, frozen=True):
     """The tasks created by a retry. `retry_of` lists the original task for each of `ids`.
 
@@ -638,7 +654,7 @@ class RetriedTasks(AffectedTasks, frozen=True):
 
     `added` lists new tasks that were not selected: failed prerequisites, and dependents that the failure had cancelled.
     `not_retried` lists all other dependents. `ongoing` lists unfinished earlier retries of the selected tasks; those
-    tasks are not retried again.
+    tasks are not retried again. `skipped` lists the selected tasks that must not or cannot be retried.
     """
 
     retry_of: list[str] = []
@@ -648,6 +664,7 @@ class RetriedTasks(AffectedTasks, frozen=True):
     added: list[str] = []
     not_retried: list[SkippedDependent] = []
     ongoing: list[str] = []
+    skipped: list[SkippedTask] = []
 
 
 class RetryPlan(ResponseBody, frozen=True):
