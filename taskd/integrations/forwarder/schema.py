@@ -30,6 +30,10 @@ BEGIN
     IF jsonb_typeof(task) IS DISTINCT FROM 'object' OR NOT task ? 'type' OR task ?| '{{id,array}}' THEN
         RAISE EXCEPTION 'taskd: a task is an object with a "type", and without an "id" or an "array"';
     END IF;
+    -- Otherwise a crash could lose the task, or lose the rest of the transaction after the task has run.
+    IF current_setting('synchronous_commit') = 'off' THEN
+        PERFORM set_config('synchronous_commit', 'local', true);
+    END IF;
     INSERT INTO taskd_outbox.tasks (id, task) VALUES (made, task);
     RETURN made;
 END $$;

@@ -61,6 +61,12 @@ _encode = msgspec.msgpack.Encoder().encode
 
 # -- Commits -----------------------------------------------------------------------------------------------------------
 
+# Makes the current transaction wait for the disk, and keeps any stronger setting. This is done per transaction, because
+# a value set for the session would hide a later change to the server's configuration.
+_DURABLE = """set_config('synchronous_commit',
+    coalesce(nullif(current_setting('synchronous_commit'), 'off'), 'local'), true)"""
+MAKE_DURABLE = f"SELECT {_DURABLE}"
+
 # The parameters of COMMIT, in the order of `commit_values`. Rows are sent as one array per column.
 _COMMIT_PARAMETERS = (
     *COMMIT_ID_COLUMNS,
@@ -125,7 +131,7 @@ COMMIT = f"""WITH fence AS (
     UPDATE taskd.leadership SET lsn = {_parameter("lsn")}
     WHERE epoch = {_parameter("epoch")} AND node_id = {_parameter("node_id")} AND boot = {_parameter("boot")}
         AND lsn = {_parameter("lsn")} - 1
-    RETURNING 1
+    RETURNING {_DURABLE}
 ), tasks AS ({_WRITE_TASKS}), metadata AS ({_WRITE_METADATA}), removed AS ({_REMOVE_METADATA}), purged AS (
     DELETE FROM taskd.tasks WHERE id = ANY ({_parameter("purged")}::bytea[]) AND EXISTS (SELECT FROM fence)
 ) SELECT EXISTS (SELECT FROM fence)"""
@@ -148,8 +154,8 @@ WRITE_HEARTBEAT = """WITH quick AS (SELECT set_config('synchronous_commit', 'off
     WHERE epoch = $1 AND node_id = $2 AND boot = $3"""
 # A no-op that fails if the database is read-only. A starting scheduler then waits for the database.
 CHECK_WRITABLE = "DELETE FROM taskd.metadata WHERE false"
-# Like every write, this statement waits until all earlier writes are replicated.
-WAIT_FOR_REPLICAS = "UPDATE taskd.leadership SET heartbeats = heartbeats + 1"
+# Like every write, this statement waits until all earlier writes are on disk and replicated.
+WAIT_FOR_REPLICAS = f"UPDATE taskd.leadership SET heartbeats = heartbeats + 1 RETURNING {_DURABLE}"
 
 IN_USE = """SELECT EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()
     AND application_name = 'taskd')"""

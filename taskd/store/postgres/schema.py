@@ -5,7 +5,7 @@ from typing import Any
 
 from taskd.errors import StoreError
 from taskd.store.migrations import Migrations
-from taskd.store.postgres import expressions
+from taskd.store.postgres import expressions, queries
 
 MIGRATIONS = Migrations(
     "taskd.store.postgres",
@@ -44,6 +44,7 @@ async def prepare_tables(connection: Any) -> None:
             _log.info("the database is being upgraded; a large one takes a while", extra={"fields": fields})
         elif await connection.fetchval(_HAS_TABLE, "taskd_moved_back", "tasks"):
             raise MovedBack()
+        await connection.execute(queries.MAKE_DURABLE)
         for step in steps:
             await connection.execute(step)
         await connection.execute("UPDATE taskd.version SET number = $1", MIGRATIONS.latest_version)

@@ -80,6 +80,13 @@ class _PooledConnection(asyncpg.Connection):  # type: ignore[misc]
         return ""
 
 
+@asynccontextmanager
+async def _durable_transaction(connection: Any) -> AsyncIterator[None]:
+    async with connection.transaction():
+        await connection.execute(queries.MAKE_DURABLE)
+        yield
+
+
 class PostgresStore:
     """Implements store.base.Store, which documents the methods. It must be constructed on a running event loop."""
 
@@ -209,7 +216,7 @@ class PostgresStore:
     @asynccontextmanager
     async def writing(self) -> AsyncIterator[Any]:
         """Yield a write connection in a transaction, for tools that run while all schedulers are stopped."""
-        async with translate_errors(), self._acquire(self._writer) as connection, connection.transaction():
+        async with translate_errors(), self._acquire(self._writer) as connection, _durable_transaction(connection):
             yield connection
 
     async def load(self) -> Loaded:
@@ -280,7 +287,7 @@ class PostgresStore:
 
     async def _claim_leadership(self, connection: Any, term: Term) -> bool:
         """Write the first commit of a term. Returns False if this term or a later one was already claimed."""
-        async with connection.transaction():
+        async with _durable_transaction(connection):
             stored = read_commit_id(await connection.fetchrow(queries.LOCK_LAST_COMMIT))
             if stored.term.rank() >= term.rank() or stored.lsn == MOVE_IN_PROGRESS_LSN:
                 return False
@@ -314,7 +321,7 @@ class PostgresStore:
         if not repair.resend and repair.vacant_term is None:
             return
         our_term = self._buffered_commits[-1].commit_id.term
-        async with connection.transaction():
+        async with _durable_transaction(connection):
             if repair.skip_to_lsn:
                 await self._claim_leadership(connection, our_term)
                 await connection.execute(queries.SKIP, *commit_id_values(CommitId(our_term, repair.skip_to_lsn)))
