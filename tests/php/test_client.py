@@ -2,9 +2,13 @@
 
 import getpass
 import json
+import subprocess
+import sys
+import tomllib
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -56,6 +60,7 @@ def test_context_has_task_metadata_and_declared_timeout(php: Callable[[str], str
     assert context.pop("fence")
     assert context == {
         "taskId": task_id,
+        "idempotencyKey": task_id,
         "type": "shop.eval",
         "attempt": 1,
         "owner": getpass.getuser(),
@@ -82,16 +87,16 @@ def test_resubmitting_chain_with_same_idempotency_key_returns_same_tasks(php: Ca
     output = php("""
         $double = new Submission('shop.eval', ['code' => 'return 2 * Taskd\\Context::current()->upstreamValue();']);
         $steps = [new Submission('shop.eval', ['code' => 'return 1;']), $double, $double, $double];
-        $ids = $client->submitChain($steps, 'order 17');
-        var_export($ids === $client->submitChain($steps, 'order 17'));
-        echo ' ', $client->wait($ids[3], 30)->value();
+        $ids = $client->submitChain($steps, 'order 17', $existingAtFirst);
+        var_export($ids === $client->submitChain($steps, 'order 17', $existing));
+        echo " $existingAtFirst $existing ", $client->wait($ids[3], 30)->value();
         try {
             $client->submitChain([$double], 'order 17');
         } catch (Taskd\\Exception\\ApiException $error) {
             echo " $error->status";
         }
     """)
-    assert output == "true 8 409"
+    assert output == "true 0 4 8 409"
 
 
 def test_wait_timeout_lists_pending_tasks_and_cancel_propagates_down_chain(php: Callable[[str], str]) -> None:
@@ -115,3 +120,105 @@ def test_wait_timeout_lists_pending_tasks_and_cancel_propagates_down_chain(php: 
 def test_value_of_failed_task_throws_its_error(php: Callable[[str], str]) -> None:
     with pytest.raises(AssertionError, match=r"TaskFailedException.*\(failed\).*quantity must be an integer"):
         php("$client->wait($client->submit(new Submission('shop.price')), 30)->value();")
+
+
+def test_client_works_in_parent_and_children_after_fork(php: Callable[[str], str]) -> None:
+    output = php("""
+        $submit = fn ($name) => $client->submit(new Submission('shop.price', name: $name, delay: '1h'));
+        $client->cancel($submit('before the fork'));
+        $name = 'parent';
+        foreach (['a', 'b', 'c'] as $child) {
+            if (pcntl_fork() === 0) {
+                $name = $child;
+                break;
+            }
+        }
+        for ($round = 0; $round < 30; $round++) {
+            $id = $submit("$name $round");
+            $result = $client->get($id);
+            echo $result->name === "$name $round" ? "$id\\n" : "mixed up\\n";
+        }
+        while (pcntl_wait($status) > 0);
+    """)
+    ids = output.splitlines()
+    assert "mixed up" not in ids
+    assert len(set(ids)) == 4 * 30
+
+
+def run_job(cluster: Cluster, code: str) -> dict[str, Any]:
+    """Run PHP code that has a `$client` as a job, and return its result."""
+    (task_id,) = cluster.head.submit(
+        {"type": "shop.eval", "params": {"code": f"$client = new Taskd\\Client(); {code}"}}
+    )
+    return cluster.head.wait([task_id])[task_id]
+
+
+@pytest.mark.parametrize("is_indirect", [False, True])
+@pytest.mark.usefixtures("php")
+def test_job_that_would_block_on_its_own_service_fails_without_retry(php_cluster: Cluster, is_indirect: bool) -> None:
+    (own,) = php_cluster.head.submit({"type": "shop.price", "delay": "1h"})
+    (other,) = php_cluster.head.submit({"type": "other", "after": [f"any:{own}"] if is_indirect else []})
+    result = run_job(php_cluster, f"$client->waitAll({[other] if is_indirect else [own, other]}, 10);")
+    assert (result["error"]["type"], result["attempts"]) == ("Taskd\\Exception\\DeadlockException", 1)
+    assert f"{own} (shop.price)" in result["error"]["message"]
+
+
+@pytest.mark.usefixtures("php")
+def test_job_can_poll_its_own_service_and_wait_for_finished_and_foreign_tasks(php_cluster: Cluster) -> None:
+    finished = run_job(php_cluster, "return 7;")["id"]
+    (own,) = php_cluster.head.submit({"type": "shop.price", "delay": "1h"})
+    code = f"""
+        try {{
+            $client->wait('{own}', 0);
+        }} catch (Taskd\\Exception\\WaitTimeoutException $timeout) {{
+        }}
+        $foreign = $client->submit(new Taskd\\Submission('other', deadline: 1, after: ['{finished}']));
+        $results = $client->waitAll(['{finished}', $foreign], 30);
+        return [$timeout->pending, $results['{finished}']->value(), $results[$foreign]->state];
+    """
+    assert run_job(php_cluster, code)["result"] == [[own], 7, "expired"]
+
+
+@pytest.mark.usefixtures("php")
+def test_idempotency_key_of_failed_job_survives_manual_retry(php_cluster: Cluster) -> None:
+    code = "throw new Taskd\\Exception\\InvalidParamsException(Taskd\\Context::current()->idempotencyKey);"
+    first = run_job(php_cluster, code)["id"]
+    (retry,) = php_cluster.head.ok("POST", f"/v1/tasks/{first}/retry")["ids"]
+    assert php_cluster.head.wait([retry])[retry]["error"]["message"] == first
+
+
+def test_delay_of_chain_step_counts_from_end_of_previous_step(php_cluster: Cluster, php: Callable[[str], str]) -> None:
+    first, second = php("""
+        $ids = $client->submitChain([
+            new Submission('shop.price', ['quantity' => 1], delay: 1),
+            new Submission('shop.invoice', ['order' => 17], delay: 1),
+        ]);
+        $client->wait($ids[1], 30)->value();
+        echo implode(' ', $ids);
+    """).split()
+    finished = php_cluster.head.ok("GET", f"/v1/tasks/{first}")["finished"]
+    assert php_cluster.head.ok("GET", f"/v1/tasks/{second}")["started"] >= finished + 0.9
+
+
+def test_hidden_value_throws_and_dependency_on_it_logs_warning(
+    php_cluster: Cluster, php: Callable[[str], str], tmp_path: Path
+) -> None:
+    hidden = run_job(php_cluster, "return 7;")["id"]
+    create = [sys.executable, "-m", "taskd", "token", "create", "guest", "--user", "nobody", "--config", "head.toml"]
+    subprocess.run([*create, "--output", tmp_path / "access"], cwd=php_cluster.directory, check=True)
+    access = tomllib.loads((tmp_path / "access").read_text())
+    output = php(f"""
+        ini_set('error_log', '{tmp_path}/log');
+        $certificate = '{php_cluster.directory}/api.crt';
+        $client = new Taskd\\Client(Taskd\\Connection::https('{access["url"]}', '{access["token"]}', $certificate));
+        $client->submit(new Submission('other', after: ['{hidden}']));
+        foreach ([fn () => $client->wait('{hidden}', 30), fn () => $client->get('{hidden}')] as $fetch) {{
+            try {{
+                var_export($fetch()->value());
+            }} catch (Taskd\\Exception\\TaskdException $error) {{
+                echo $error->getMessage(), "\\n";
+            }}
+        }}
+    """)
+    assert ["belongs to" in line for line in output.splitlines()] == [True, True]
+    assert "taskd: warning: " in (tmp_path / "log").read_text()

@@ -159,3 +159,17 @@ def test_php_fpm_kills_hung_job(php_cluster: Cluster, start_site: Callable[..., 
     start_site("request_terminate_timeout = 1s")
     (result,) = run(php_cluster, ["sleep(600);"]).values()
     assert "502" in result["error"]["message"]
+
+
+def test_every_result_that_the_package_accepts_is_stored(php_cluster: Cluster, start_site: Callable[..., Site]) -> None:
+    start_site()
+    expected = {
+        "return null;": None,
+        "return '';": "",
+        "return '<b>Fatal error</b>';": "<b>Fatal error</b>",
+        "return str_repeat('x', (1 << 20) - 2);": "x" * ((1 << 20) - 2),
+        "http_response_code(202); header('Content-Type: text/html'); return 1;": 1,
+    }
+    results = run(php_cluster, list(expected))
+    assert [(it["state"], it["warnings"]) for it in results.values()] == [("succeeded", [])] * len(expected)
+    assert {code: result["result"] for code, result in results.items()} == expected

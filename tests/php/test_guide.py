@@ -85,10 +85,10 @@ def test_laravel_injects_task_dependencies(php_cluster: Cluster, start_site: Cal
 
 
 @contextmanager
-def running_job(cluster: Cluster, directory: Path) -> Iterator[str]:
+def running_job(cluster: Cluster, directory: Path, **options: Any) -> Iterator[str]:
     """Yield the ID of a task without retries that runs until the block ends."""
     code = f"touch('{directory}/started'); while (!file_exists('{directory}/release')) usleep(10000); return 'done';"
-    (task_id,) = cluster.head.submit({"type": "shop.eval", "params": {"code": code}, "retries": 0})
+    (task_id,) = cluster.head.submit({"type": "shop.eval", "params": {"code": code}, "retries": 0, **options})
     eventually((directory / "started").exists)
     try:
         yield task_id
@@ -103,6 +103,23 @@ def test_php_fpm_reload_without_drain_kills_running_job(
     with running_job(php_cluster, tmp_path) as task_id:
         site.reload_fpm()
         assert "502" in php_cluster.head.wait([task_id])[task_id]["error"]["message"]
+
+
+def test_cancelled_job_keeps_its_place_until_php_responds(
+    php_cluster: Cluster, start_site: Callable[..., Site], tmp_path: Path
+) -> None:
+    head = php_cluster.head
+    site = start_site("pm.max_children = 1")
+    site.write("service.php", (site.directory / "service.php").read_text().replace("Concurrent: 8", "Concurrent: 1"))
+    site.register()
+    with running_job(php_cluster, tmp_path, grace=0) as export:
+        head.ok("POST", f"/v1/tasks/{export}/cancel")
+        assert head.wait([export])[export]["state"] == "cancelled"
+        (later,) = head.submit({"type": "shop.price", "params": {"quantity": 1}})
+        assert head.ok("GET", f"/v1/tasks/{later}/result?wait=2")["state"] in ("queued", "assigned")
+        assert site.calls() == [], "nginx logs a call when it ends"
+    assert head.wait([later])[later]["result"] == {"cents": 250}
+    eventually(lambda: site.calls() == [export, later])
 
 
 def test_service_deregistration_waits_for_running_job(

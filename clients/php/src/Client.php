@@ -7,9 +7,11 @@ namespace Taskd;
 use InvalidArgumentException;
 use JsonException;
 use Taskd\Exception\ApiException;
+use Taskd\Exception\DeadlockException;
 use Taskd\Exception\TaskdException;
 use Taskd\Exception\UnavailableException;
 use Taskd\Exception\WaitTimeoutException;
+use Taskd\Internal\DeadlockCheck;
 use Taskd\Internal\Json;
 
 /**
@@ -27,18 +29,20 @@ final class Client
     }
 
     /**
-     * Submit a task, and return its ID once it is stored durably.
+     * Submit a task, and return its ID once it is stored durably. taskd's warnings go to PHP's error log.
      *
      * @param string|null $idempotencyKey For one day, a submission with the same key returns the same task. Use it if
      *     your own code may repeat the call; the client's retries are safe without it. Rarely, a failover
      *     defeats a key: see the guide.
+     * @param int|null $existing Set to the number of tasks that already existed under the key; 0 without a key. This
+     *     includes tasks that this call created, if their response was lost and the client repeated the request.
      * @throws JsonException The params are not a JSON value.
      * @throws ApiException taskd rejected the task.
      * @throws UnavailableException The task may or may not have been accepted.
      */
-    public function submit(Submission $task, ?string $idempotencyKey = null): string
+    public function submit(Submission $task, ?string $idempotencyKey = null, ?int &$existing = null): string
     {
-        return $this->submitBatch([$task], $idempotencyKey)[0];
+        return $this->submitBatch([$task], $idempotencyKey, $existing)[0];
     }
 
     /**
@@ -47,22 +51,23 @@ final class Client
      * @param array<Submission> $tasks
      * @return list<string> The IDs, in the order of the tasks.
      */
-    public function submitBatch(array $tasks, ?string $idempotencyKey = null): array
+    public function submitBatch(array $tasks, ?string $idempotencyKey = null, ?int &$existing = null): array
     {
         $batch = array_map(static fn (Submission $task): array => $task->fields(), array_values($tasks));
-        return $this->post($batch, $idempotencyKey);
+        return $this->post($batch, $idempotencyKey, $existing);
     }
 
     /**
      * Atomically submit tasks that run one after another. Throws as submit() does.
      *
      * The previous step is each step's first upstream task, and its only one unless the step has its own `after`. If a
-     * step fails, the rest are cancelled, and `taskd retry` resumes the chain. A step's default name is its type.
+     * step fails, the rest are cancelled, and `taskd retry` resumes the chain. A step's default name is its type, and
+     * its `delay` counts from when the previous step finished.
      *
      * @param array<Submission> $steps
      * @return list<string> The IDs, in the order of the steps.
      */
-    public function submitChain(array $steps, ?string $idempotencyKey = null): array
+    public function submitChain(array $steps, ?string $idempotencyKey = null, ?int &$existing = null): array
     {
         $batch = [];
         $previousName = null;
@@ -75,7 +80,7 @@ final class Client
             $previousName = $fields['name'];
             $batch[] = $fields;
         }
-        return $this->post($batch, $idempotencyKey);
+        return $this->post($batch, $idempotencyKey, $existing);
     }
 
     /**
@@ -93,6 +98,7 @@ final class Client
      *
      * @param float $timeout Seconds, or INF. The task continues after a timeout.
      * @throws WaitTimeoutException
+     * @throws DeadlockException A job would block on a task of its own service.
      * @throws TaskdException
      */
     public function wait(string $id, float $timeout): Result
@@ -111,8 +117,10 @@ final class Client
         $deadline = hrtime(true) / 1e9 + $timeout;
         $pending = array_values(array_unique(array_map(self::checkId(...), $ids)));
         $finished = [];
+        $ownTypes = $timeout > 0 ? Context::currentServiceTypes() : [];
         while ($pending) {
-            $wait = min(max($deadline - hrtime(true) / 1e9, 0.0), self::WAIT_STEP_SECONDS);
+            // A job first collects the finished tasks, so that only the others need to be checked.
+            $wait = $ownTypes ? 0.0 : min(max($deadline - hrtime(true) / 1e9, 0.0), self::WAIT_STEP_SECONDS);
             $body = ['ids' => $pending, 'timeout' => $wait, 'stream' => true];
             foreach ($this->connection->lines('POST', '/v1/tasks/wait', $body, $wait) as $line) {
                 $fields = Json::decodeEnvelope($line);
@@ -121,6 +129,10 @@ final class Client
                 }
             }
             $pending = array_values(array_diff($pending, array_keys($finished)));
+            if ($ownTypes) {
+                DeadlockCheck::run($this->connection, $pending, $ownTypes);
+                $ownTypes = [];
+            }
             if ($pending && hrtime(true) / 1e9 >= $deadline) {
                 throw new WaitTimeoutException($pending, $finished);
             }
@@ -145,8 +157,9 @@ final class Client
      * @param list<array<string, mixed>> $batch
      * @return list<string>
      */
-    private function post(array $batch, ?string $idempotencyKey): array
+    private function post(array $batch, ?string $idempotencyKey, ?int &$existing): array
     {
+        $existing = 0;
         if ($idempotencyKey === '') {
             throw new InvalidArgumentException('The idempotency key is empty.');
         }
@@ -154,15 +167,30 @@ final class Client
             return [];
         }
         if ($idempotencyKey !== null) {
-            $path = '/v1/tasks?idempotency_key=' . rawurlencode($idempotencyKey);
-            return $this->connection->json('POST', $path, $batch)['ids'];
+            $accepted = $this->send('/v1/tasks?idempotency_key=' . rawurlencode($idempotencyKey), $batch);
+            $existing = $accepted['existing'];
+            return $accepted['ids'];
         }
         // IDs are better idempotency keys than random text. A leader derives IDs from a key and the time, so after a
         // failover it can duplicate a task that only its predecessor had stored.
         foreach (self::newIds(count($batch)) as $index => $id) {
             $batch[$index]['id'] = $id;
         }
-        return $this->connection->json('POST', '/v1/tasks', $batch)['ids'];
+        return $this->send('/v1/tasks', $batch)['ids'];
+    }
+
+    /**
+     * @param list<array<string, mixed>> $batch
+     * @return array<string, mixed> An Accepted of the HTTP API.
+     */
+    private function send(string $path, array $batch): array
+    {
+        $accepted = $this->connection->json('POST', $path, $batch);
+        foreach ($accepted['warnings'] ?? [] as $warning) {
+            // Frameworks turn trigger_error() into an exception, which would hide that the tasks were accepted.
+            error_log("taskd: warning: $warning");
+        }
+        return $accepted;
     }
 
     /**

@@ -14,7 +14,7 @@ use Taskd\Exception\UnavailableException;
 use Taskd\Internal\Json;
 
 /**
- * A connection to taskd's HTTP API. It connects on first use, and retries with exponential backoff while the daemon
+ * Access to taskd's HTTP API. It connects for each request, and retries with exponential backoff while the daemon
  * restarts, the cluster has no leader, or requests are rate-limited.
  */
 final class Connection
@@ -31,7 +31,6 @@ final class Connection
     private ?string $httpsUrl = null;
     /** @var array<int, mixed> */
     private array $httpsOptions = [];
-    private ?CurlHandle $curl = null;
 
     /**
      * Connect to the daemon on this machine.
@@ -130,8 +129,8 @@ final class Connection
      */
     private function send(string $method, string $path, ?string $json, float $wait): string
     {
-        $curl = $this->curl ??= curl_init();
-        curl_reset($curl);
+        // A kept connection would be shared after a fork, and with TLS a child would break it just by exiting.
+        $curl = curl_init();
         $address = $this->httpsUrl ?? $this->socket ?? self::defaultSocket();
         curl_setopt_array($curl, $this->httpsOptions ?: [CURLOPT_UNIX_SOCKET_PATH => $address]);
         curl_setopt_array($curl, [

@@ -15,17 +15,21 @@ final class Context
 {
     private static ?self $current = null;
 
+    public readonly string $idempotencyKey;
+
     /**
      * The server creates the context of each call. In a unit test, create your own and use run().
      *
-     * @param string $taskId The same in all attempts, so it can serve as an idempotency key. `taskd retry` creates a
-     *     task with a new ID.
+     * @param string $taskId The same in all attempts. `taskd retry` creates a task with a new ID.
      * @param int $attempt From 1. It can skip numbers.
      * @param string $fence A fencing token, different in each attempt.
      * @param string $owner The user who submitted the task.
      * @param float|null $timeout The time limit of this attempt in seconds; null for none.
      * @param array<string, string> $traceContext The W3C headers traceparent and tracestate, if the task has them.
      * @param list<Result>|(Closure(): list<Result>) $upstream The tasks in `after`, or a function that fetches them.
+     * @param string|null $idempotencyKey Deduplicate by this. It is the same in all attempts, and also after
+     *     `taskd retry` of a task that has not succeeded. Null: the task's ID.
+     * @param list<string> $serviceTypes All task types of the service that runs this call.
      */
     public function __construct(
         public readonly string $taskId = '',
@@ -36,7 +40,10 @@ final class Context
         public readonly ?float $timeout = null,
         public readonly array $traceContext = [],
         private array|Closure $upstream = [],
+        ?string $idempotencyKey = null,
+        private readonly array $serviceTypes = [],
     ) {
+        $this->idempotencyKey = $idempotencyKey ?? $taskId;
     }
 
     /**
@@ -45,6 +52,17 @@ final class Context
     public static function current(): self
     {
         return self::$current ?? throw new LogicException('No task is running. In a test, use Context::run().');
+    }
+
+    /**
+     * The task types of the service whose call is running. Empty outside a call.
+     *
+     * @internal
+     * @return list<string>
+     */
+    public static function currentServiceTypes(): array
+    {
+        return self::$current?->serviceTypes ?? [];
     }
 
     /**

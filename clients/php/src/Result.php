@@ -22,6 +22,7 @@ final class Result
      * @param string $reason Why the task is in this state, for example that an upstream task failed.
      * @param list<string> $warnings
      * @param string|null $retriedAs The ID of the new task, after `taskd retry`.
+     * @param bool $isHidden The task belongs to another user, and the caller may see only its state.
      * @param string $json A JSON object whose member `result` is the value. It is decoded on demand, so that a value
      *     that PHP cannot represent affects only its own task.
      */
@@ -33,6 +34,7 @@ final class Result
         public readonly string $reason,
         public readonly array $warnings,
         public readonly ?string $retriedAs,
+        public readonly bool $isHidden,
         private readonly string $json,
     ) {
     }
@@ -44,7 +46,7 @@ final class Result
      */
     public static function of(mixed $value): self
     {
-        return new self('', '', 'succeeded', null, '', [], null, Json::encode(['result' => $value]));
+        return new self('', '', 'succeeded', null, '', [], null, false, Json::encode(['result' => $value]));
     }
 
     /**
@@ -74,6 +76,7 @@ final class Result
             $fields['reason'],
             $fields['warnings'],
             $fields['retried_as'],
+            $fields['hidden'] ?? false,
             $json,
         );
     }
@@ -92,7 +95,7 @@ final class Result
      * The value that the task returned.
      *
      * @throws TaskFailedException The task finished unsuccessfully.
-     * @throws TaskdException The task has not finished.
+     * @throws TaskdException The task has not finished, or its value is hidden from the caller.
      * @throws JsonException PHP cannot represent the value, such as an integer of more than 64 bits.
      */
     public function value(): mixed
@@ -102,6 +105,9 @@ final class Result
         }
         if (!$this->isSuccessful()) {
             throw new TaskFailedException($this);
+        }
+        if ($this->isHidden) {
+            throw new TaskdException("Task $this->id belongs to another user, so its value is hidden.");
         }
         return Json::decode($this->json)['result'];
     }

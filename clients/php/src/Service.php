@@ -85,7 +85,7 @@ final class Service
         [$scheme, $address] = explode('://', $this->url, 2);
         $declaration = [
             'url' => "$scheme://taskd:" . rawurlencode($this->password->getValue()) . "@$address",
-            'types' => array_map(strval(...), array_keys($this->tasks)),
+            'types' => $this->types(),
             'max_concurrent' => $this->maxConcurrent,
             'timeout' => $this->timeout,
             'retries' => $this->retries,
@@ -110,6 +110,15 @@ final class Service
     {
         $query = http_build_query(['url' => $this->url, 'wait' => sprintf('%.3F', $timeout)], arg_separator: '&');
         $connection->json('DELETE', $this->path() . "?$query", wait: $timeout);
+    }
+
+    /**
+     * @internal
+     * @return list<string>
+     */
+    public function types(): array
+    {
+        return array_map(strval(...), array_keys($this->tasks));
     }
 
     /**

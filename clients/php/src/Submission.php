@@ -13,8 +13,9 @@ final class Submission
     /**
      * @param array<mixed> $params A JSON value of at most 1 MiB.
      * @param int|null $priority Higher runs first, among the tasks of one user.
-     * @param float|string|null $delay Start no earlier than this long after the submission.
-     * @param float|string|null $deadline Expire unless started within this time.
+     * @param float|string|null $delay Start no earlier than this long after the tasks in `after` have finished, such as
+     *     the previous step of a chain. Without them, it counts from the submission.
+     * @param float|string|null $deadline Expire unless started within this time after the submission.
      * @param float|string|null $timeout Per attempt; 0 for none.
      * @param array{initial?: float|string, factor?: float, max?: float|string, jitter?: float}|null $backoff
      * @param 'retry'|'fail'|null $onLost What happens if the task's worker is lost during the call.

@@ -21,7 +21,7 @@ final class ClientTest extends TestCase
 {
     private const FIRST = '0198c6a0-6f3c-7d2e-8a55-0f6f4f0e2b11';
     private const SECOND = '0198c6a0-6f3c-7d2e-8a55-0f6f4f0e2b12';
-    private const ACCEPTED = '200 {"ids":["' . self::FIRST . '"]}';
+    private const ACCEPTED = '200 {"ids":["' . self::FIRST . '"],"existing":0}';
     private const NO_LEADER = '{"error":{"code":"no_leader","message":"there is no leader"}}';
 
     private string $socket;
@@ -51,6 +51,17 @@ final class ClientTest extends TestCase
         [, $path, $body] = $requests[0];
         self::assertSame($key ? '/v1/tasks?idempotency_key=order%2017%0D%0A' : '/v1/tasks', $path);
         self::assertSame($key === null, isset(json_decode($body)[0]->id));
+    }
+
+    /**
+     * @testWith [null, 0]
+     *           ["order 17", 1]
+     */
+    public function testATaskCanHaveExistedOnlyUnderAKey(?string $key, int $expected): void
+    {
+        $client = $this->clientOf('close', str_replace('"existing":0', '"existing":1', self::ACCEPTED));
+        $client->submit(new Submission('shop.mail'), $key, $existing);
+        self::assertSame($expected, $existing);
     }
 
     public function testOnlyTheOptionsThatTheCallerSetsAreSent(): void

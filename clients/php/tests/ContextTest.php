@@ -17,6 +17,11 @@ final class ContextTest extends TestCase
         self::assertSame(['cents' => 750], $context->run(fn () => Context::current()->upstreamValue()));
     }
 
+    public function testTheIdempotencyKeyDefaultsToTheTaskId(): void
+    {
+        self::assertSame('17', (new Context(taskId: '17'))->idempotencyKey);
+    }
+
     public function testThereIsNoContextAfterTheCall(): void
     {
         (new Context())->run(fn () => null);

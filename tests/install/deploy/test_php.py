@@ -100,7 +100,6 @@ def test_production_setup_works_as_restricted_user(lab: Lab) -> None:
     write_files(lab.shared, {"restricted.toml": php_guide.listing("[api.restricted_users]")})
     for number in MACHINES:
         lab[number].run("cp -r /mnt/system/etc / && cat /mnt/restricted.toml >> /etc/taskd/taskd.toml")
-        lab[number].run("sed -i 's/^#slots = 0/slots = 64/' /etc/taskd/taskd.toml")
         assert run_script(lab, number, "cd shop", php_guide.listing("systemctl enable")) == RECEIPT
     assert "[api.restricted_users]" in lab.anna_fails("sudo -u www-data taskd run -- true")
     assert lab[1].run("curl --silent --output /dev/null --write-out '%{http_code}' -d {} 127.0.0.1:8765") == "401"

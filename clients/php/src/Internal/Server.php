@@ -8,6 +8,7 @@ use ArrayObject;
 use JsonException;
 use Taskd\Connection;
 use Taskd\Context;
+use Taskd\Exception\DeadlockException;
 use Taskd\Exception\InvalidParamsException;
 use Taskd\Result;
 use Taskd\Service;
@@ -20,7 +21,7 @@ use Throwable;
  */
 final class Server
 {
-    private const MAX_RESULT_BYTES = 1 << 20; // taskd would report a success, but drop the result.
+    private const MAX_RESULT_BYTES = 1 << 20; // taskd's limit
 
     public static function serve(string $serviceFile): void
     {
@@ -28,7 +29,7 @@ final class Server
         $request = $_SERVER; // The application may modify the superglobal.
         try {
             self::handle(Service::fromFile($serviceFile), $request, $responder);
-        } catch (InvalidParamsException $error) {
+        } catch (InvalidParamsException | DeadlockException $error) {
             $responder->fail(422, $error);
         } catch (Throwable $error) {
             $responder->fail(500, $error);
@@ -45,7 +46,7 @@ final class Server
             return;
         }
         $responder->markAuthenticated();
-        $context = self::context($request);
+        $context = self::context($service, $request);
         if (!isset($service->tasks[$context->type])) {
             // Not a 422: during a deployment, a retry may reach an instance that has the type.
             $responder->reject(404, 'UnknownType', "The service $service->name has no task type '$context->type'.");
@@ -85,7 +86,7 @@ final class Server
     /**
      * @param array<string, mixed> $request
      */
-    private static function context(array $request): Context
+    private static function context(Service $service, array $request): Context
     {
         $taskId = $request['HTTP_X_TASKD_TASK_ID'] ?? '';
         return new Context(
@@ -100,6 +101,8 @@ final class Server
                 'tracestate' => $request['HTTP_TRACESTATE'] ?? '',
             ]),
             upstream: static fn (): array => self::fetchUpstream($taskId, $request['HTTP_X_TASKD_AFTER'] ?? ''),
+            idempotencyKey: $request['HTTP_IDEMPOTENCY_KEY'] ?? null,
+            serviceTypes: $service->types(),
         );
     }
 
