@@ -56,6 +56,7 @@ def as_task(
     index: int | None = None,
     item: str = "",
     inputs: Iterable[Mapping[str, Any]] = (),
+    idempotency_key: str | None = None,
 ) -> Iterator[TaskInTest]:
     """Make `taskd.current()` work within the block, as it does in a worker.
 
@@ -72,6 +73,7 @@ def as_task(
         item: In an array of numbers, the number as text.
         inputs: What `current().inputs()` yields: for each earlier task, a dict with fields of
             `taskd.client.handler.Input`.
+        idempotency_key: The key that identifies the work. Defaults to `task_id`.
 
     Yields:
         The object that `current()` returns. Its attribute `reported` collects the progress reports.
@@ -84,7 +86,9 @@ def as_task(
     with TemporaryDirectory() as directory, open(f"{directory}/inputs", "wb", buffering=0) as file:
         for position, fields in enumerate(inputs):
             file.write(to_json(fields, f"inputs[{position}]", is_result=True) + b"\n")
-        current = TaskInTest(task_id, attempt, fence, index, item, file.name)
+        current = TaskInTest(
+            task_id, attempt, fence, index, item, file.name, idempotency_key=idempotency_key or task_id
+        )
         tokens = set_current(lambda: current), set_secrets(secrets or {})
         try:
             yield current

@@ -123,6 +123,8 @@ class Current(msgspec.Struct, frozen=True):
         inputs_file: The path of the file that `inputs` reads.
         type: The task's type, which is the name of its handler.
         labels: The task's labels.
+        idempotency_key: Identifies the work, so use it to detect a second run. It is the task's ID, except that a
+            manual retry of a task that has not succeeded keeps that task's key.
     """
 
     task_id: str
@@ -133,6 +135,7 @@ class Current(msgspec.Struct, frozen=True):
     inputs_file: str = ""
     type: str = ""
     labels: Mapping[str, str] = {}
+    idempotency_key: str = ""
 
     def inputs(self) -> Iterator[Input]:
         """Read the results of the tasks that this task depended on. They are streamed, so there can be very many.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from taskd.core.effects import LaunchRequest
+from taskd.core.tasks.retry import idempotency_key
 from taskd.core.tasks.spec import MILLI_PER_UNIT, ErrorInfo, Outcome, Report, TaskSpec, decode_report
 from taskd.util.system import subprograms
 from taskd.util.system.hangs import HangDetector
@@ -183,6 +184,7 @@ class Child:
                 memory_bytes,
                 spec.labels,
                 INPUTS_VARIABLE in spec.env and _open_inputs_once(spec.env[INPUTS_VARIABLE], inputs),
+                spec.key_source and idempotency_key(key.task_id, spec),
             )
             calls.append(call)
             size += len(spec.params)

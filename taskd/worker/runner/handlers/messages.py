@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from taskd.client.handler.declaration import Current, LoadFailure
 from taskd.core.tasks.spec import ArrayTask
-from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo
+from taskd.protocol.messages import AttemptKey, AttemptProgress, HandlerInfo, id_text
 from taskd.worker.supervisor.shim.task_files import INPUTS_VARIABLE
 
 FRAME_FILES_MAX = 32  # Descriptors per list of calls.
@@ -59,13 +59,16 @@ class Call(Struct, array_like=True, frozen=True, gc=False):
     memory_bytes: int = 0  # memory limit; 0 for none
     labels: dict[str, str] = {}
     has_inputs_descriptor: bool = False  # The frame's next descriptor is the file that TASKD_INPUTS refers to in `env`.
+    idempotency_key: bytes = b""  # empty if it is the task's ID
 
     def current(self) -> Current:
         """Return the information about this call that is exposed to the handler."""
         index, item = (self.array_task.index, self.array_task.item) if self.array_task is not None else (None, "")
         inputs_file = self.env.get(INPUTS_VARIABLE, "")
+        task_id = self.key.task_text
+        work_id = id_text(self.idempotency_key) if self.idempotency_key else task_id
         return Current(
-            self.key.task_text, self.key.number, self.key.fence, index, item, inputs_file, self.type, self.labels
+            task_id, self.key.number, self.key.fence, index, item, inputs_file, self.type, self.labels, work_id
         )
 
 
