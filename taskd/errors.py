@@ -10,6 +10,7 @@ from typing import Any
 NO_DAEMON_EXIT_CODE = 3  # exit code of a command that fails with NoDaemon
 
 NO_RESPONSE_TYPE = "NoAnswer"  # Error type of an HTTP call that was abandoned before the service responded.
+INVALID_RESPONSE_TYPE = "InvalidResponse"  # Error type of an HTTP call whose 2xx response is not evidently a success.
 
 
 class TaskdError(Exception):

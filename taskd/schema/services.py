@@ -79,10 +79,11 @@ class InstanceView(ResponseBody, frozen=True):
     """A service on one worker, or all Python handlers of one worker (`kind` is `handlers`, and `name` is empty).
 
     `health` is `failing` if the latest calls of one of its types failed, and `down` if it accepts no connections. It is
-    `paused` if its worker is unavailable, and `offline` if that worker is not connected. `capacity` is the lower of
-    `max_concurrent` and what the worker's slots allow. Only administrators see `url`. `statistics` is null if the
+    `paused` if its worker is unavailable, and `offline` if that worker is not connected. `capacity` is
+    `max_concurrent`, or else what the worker's slots allow. Only administrators see `url`. `statistics` is null if the
     caller may not see them, or if the leader tracks too many instances. `oldest_call` is the age of the oldest
-    in-flight call in seconds, or null without one."""
+    in-flight call in seconds, or null without one. `abandoned_calls` were cancelled or timed out, but the service has
+    not responded yet. They use capacity in addition to `open_calls`."""
 
     name: str
     kind: Literal["service", "handlers"]
@@ -98,6 +99,7 @@ class InstanceView(ResponseBody, frozen=True):
     retries: int | None
     statistics: CallStatistics | None
     oldest_call: float | None = None
+    abandoned_calls: int = 0
 
 
 class TypeView(ResponseBody, frozen=True):
@@ -107,6 +109,7 @@ class TypeView(ResponseBody, frozen=True):
     `up` if all `instances` are healthy, and `degraded` if only some are. Otherwise it is `failing` if an instance still
     accepts calls, or else `down` or `no_instance`. `capacity` covers the instances that accept calls; an instance's
     capacity is shared among its types. `backlog` counts tasks that are ready but have not started.
+    `abandoned_calls` is the sum for those instances, across all their types.
     """
 
     type: str
@@ -117,6 +120,7 @@ class TypeView(ResponseBody, frozen=True):
     capacity: int
     backlog: int
     statistics: CallStatistics | None
+    abandoned_calls: int = 0
 
 
 class ServiceList(ResponseBody, frozen=True):

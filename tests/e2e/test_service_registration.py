@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 import pytest
 
-from taskd.worker.runner.http import ACCEPTED_WARNING, AFTER_IDS_MAX
+from taskd.worker.runner.http_client import AFTER_IDS_MAX
 from tests.support.cluster import HANDLERS, Cluster, Daemon, cluster, eventually, free_port
 from tests.support.echo_service import EchoService
 
@@ -121,10 +121,26 @@ def test_http_task_cannot_spoof_x_taskd_headers(lab: Cluster, header: str) -> No
     assert lab.head.request("POST", "/v1/tasks", task)[0] == 400
 
 
-def test_http_202_from_service_makes_task_succeed_with_warning(lab: Cluster, shop: EchoService) -> None:
+def test_http_202_from_service_fails_task_without_retry(lab: Cluster, shop: EchoService) -> None:
     shop.status = 202
-    result = run(lab)
-    assert (result["state"], result["warnings"]) == ("succeeded", [ACCEPTED_WARNING])
+    result = run(lab, retries=3)
+    assert (result["state"], result["error"]["type"], shop.calls) == ("failed", "InvalidResponse", 1)
+    assert ([it["health"] for it in instances(lab.head)], problems(lab.head)) == (["up"], "")
+
+
+def test_abandoned_call_keeps_its_place_until_service_responds(lab: Cluster, worker: Daemon, shop: EchoService) -> None:
+    register(lab, worker, url=shop.url, types=TYPES, max_concurrent=1)
+    shop.may_respond.clear()
+    (export,) = lab.head.submit({"type": "shop.invoice", "grace": 0.1})
+    eventually(lambda: shop.running)
+    (mail,) = lab.head.submit({"type": "shop.mail"})
+    lab.head.ok("POST", f"/v1/tasks/{export}/cancel")
+    assert states(lab.head, [export]) == {"cancelled"}
+    eventually(lambda: [it["abandoned_calls"] for it in instances(lab.head)] == [1])
+    assert taskd(worker, "service", "list").stdout.count("1/1 (1 abandoned)") == len(TYPES) + 1
+    shop.may_respond.set()
+    assert (states(lab.head, [mail]), shop.peak_concurrency) == ({"succeeded"}, 1)
+    eventually(lambda: [it["abandoned_calls"] for it in instances(lab.head)] == [0])
 
 
 @pytest.mark.parametrize(
@@ -180,11 +196,10 @@ def test_service_timeout_and_retries_apply_to_tasks_submitted_while_it_is_deregi
     assert "time out after 0.1 s" in result["error"]["message"]
 
 
-def test_registration_warns_of_too_few_slots_and_closed_port(worker: Daemon, shop: EchoService) -> None:
+def test_registration_warns_of_closed_port(worker: Daemon, shop: EchoService) -> None:
     url = f"http://shop:hunter2@127.0.0.1:{free_port()}/"
     registered = worker.ok("PUT", SHOP, {"url": url, "max_concurrent": 65})
-    assert (registered["health"], len(registered["warnings"])) == ("down", 2)
-    assert "raise [worker] slots" in registered["warnings"][1]
+    assert (registered["health"], len(registered["warnings"])) == ("down", 1)
     eventually(lambda: [it["health"] for it in instances(worker)] == ["down"])
     assert worker.ok("DELETE", f"{SHOP}?url={quote(url, safe='')}")["removed"]
     audit = (worker.home / "worker/audit.log").read_text()

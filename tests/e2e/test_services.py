@@ -113,7 +113,7 @@ def test_http_task_retry_depends_on_status_code(lab: Cluster, service: EchoServi
     assert (result["state"], service.calls) == ("failed", calls)
 
 
-@pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (500, ["timeout", "exception"])])
+@pytest.mark.parametrize(("status", "outcomes"), [(200, ["ok"]), (202, ["exception"]), (500, ["timeout", "exception"])])
 def test_timed_out_call_counts_against_concurrency_limit_until_service_responds(
     lab: Cluster, service: EchoService, status: int, outcomes: list[str]
 ) -> None:
@@ -204,7 +204,7 @@ def test_http_task_with_url_needs_no_explicit_task_type(lab: Cluster, service: E
 
 @pytest.mark.skipif(shutil.which("php") is None, reason="apt install php-cli")
 def test_readme_php_service_example_works(lab: Cluster, tmp_path: Path) -> None:
-    readme = (Path(__file__).parents[2] / "README.md").read_text().replace("8765", str(free_port()))
+    readme = (Path(__file__).parents[2] / "README.md").read_text().replace("8764", str(free_port()))
     blocks = {fence.language: fence.text for fence in fences(readme)}
     (serve,) = re.findall(r"`(php\s-S[^`]+)`", readme)
     (task,) = re.findall(r"""-d '({"type": "greet".*)'""", readme)

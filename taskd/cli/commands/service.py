@@ -141,7 +141,7 @@ def _type_row(view: TypeView) -> list[str]:
         sanitize(view.type),
         _health_text(view.health),
         f"{view.healthy_instances}/{view.instances}",
-        f"{view.open_calls}/{view.capacity}",
+        _open_calls_text(view),
         f"{view.backlog:,}",
         *_statistics_cells(view.statistics),
     ]
@@ -152,10 +152,15 @@ def _instance_row(view: InstanceView) -> list[str]:
         sanitize(view.name) if view.kind == "service" else "(Python handlers)",
         sanitize(view.node),
         _health_text(view.health),
-        f"{view.open_calls}/{view.capacity}",
+        _open_calls_text(view),
         *_statistics_cells(view.statistics),
         sanitize(view.url),
     ]
+
+
+def _open_calls_text(view: TypeView | InstanceView) -> str:
+    text = f"{view.open_calls + view.abandoned_calls}/{view.capacity}"
+    return f"{text} ({view.abandoned_calls} abandoned)" if view.abandoned_calls else text
 
 
 def _health_text(health: str) -> str:

@@ -24,6 +24,7 @@ class _TypeTotals(Struct):
     accepting_instances: int = 0
     healthy_instances: int = 0
     open_calls: int = 0
+    abandoned_calls: int = 0
     capacity: int = 0
     backlog: int = 0
 
@@ -109,6 +110,7 @@ def _add_worker(
             totals[type].instances += 1
             if view.health in _ACCEPTS_CALLS:
                 totals[type].accepting_instances += 1
+                totals[type].abandoned_calls += view.abandoned_calls
                 totals[type].healthy_instances += type not in failing_types
                 totals[type].capacity += view.capacity if view.kind == "service" else _handler_capacity(worker, type)
         is_failing = view.health == "up" and not failing_types.isdisjoint(view.types)
@@ -151,7 +153,8 @@ def _service_instance(worker: KnownWorker, service: ServiceInfo) -> InstanceView
         types=list(service.types),
         health=_health(worker, service.state),
         open_calls=0,
-        capacity=min(service.max_concurrent or worker.offer.slots, worker.offer.slots),
+        abandoned_calls=service.abandoned_calls,
+        capacity=service.max_concurrent or worker.offer.slots,
         max_concurrent=service.max_concurrent or None,
         timeout=service.timeout_s,
         retries=service.retries,
@@ -177,6 +180,7 @@ def _type_view(type: str, totals: _TypeTotals, statistics: CallStatistics | None
         instances=totals.instances,
         healthy_instances=totals.healthy_instances,
         open_calls=totals.open_calls,
+        abandoned_calls=totals.abandoned_calls,
         capacity=totals.capacity,
         backlog=totals.backlog,
         statistics=statistics,

@@ -46,7 +46,6 @@ class Registrations:
         self._configured: Mapping[str, ServiceDeclaration] = {}
         self._restricted_users: RestrictedUsers = {}
         self._handler_types: frozenset[str] = frozenset()
-        self._slots = 0
         self._registered: dict[str, _Registration] = {}
         self._suspended: dict[str, str] = {}  # the reason, by name
         self._withdrawn: deque[tuple[str, str]] = deque(maxlen=WITHDRAWN_MAX)  # names and URLs
@@ -54,16 +53,13 @@ class Registrations:
         self._lock = asyncio.Lock()
         self._load()
 
-    def configure(
-        self, configured: Mapping[str, ServiceDeclaration], restricted_users: RestrictedUsers, slots: int
-    ) -> None:
+    def configure(self, configured: Mapping[str, ServiceDeclaration], restricted_users: RestrictedUsers) -> None:
         """Apply the settings at startup and on each reload.
 
         `configured` holds the services from [worker.services], which take precedence over registrations.
         """
         self._configured = configured
         self._restricted_users = restricted_users
-        self._slots = slots
         if self._load_error:
             self._load()
         self._apply()
@@ -89,7 +85,7 @@ class Registrations:
     async def register(self, name: str, declaration: ServiceDeclaration, owner: str) -> RegisteredService:
         """Durably register an HTTP service with this worker, or replace it, and check that it accepts connections.
 
-        Repeating an identical registration does not change what the worker advertises to the leader.
+        Repeating an identical registration only frees the places of the service's abandoned calls.
 
         Args:
             owner: A restricted user, or empty for an administrator.
@@ -111,7 +107,7 @@ class Registrations:
             timeout=instance.timeout_s,
             retries=declaration.retries,
             health="up" if instance.accepts_connections else "down",
-            warnings=self._warnings(instance),
+            warnings=[] if instance.accepts_connections else [_unreachable_warning(instance)],
         )
 
     async def deregister(self, name: str, url: str, owner: str, wait_s: float) -> DeregisteredService:
@@ -233,20 +229,6 @@ class Registrations:
                 type_providers |= dict.fromkeys(registration.declaration.types, f"the registered service {name!r}")
         self._services.set_declarations(active)
 
-    def _warnings(self, instance: ServiceInstance) -> list[str]:
-        """Return warnings for the user who registers a service: it is not reachable yet, or slots are too few."""
-        warnings = []
-        if not instance.accepts_connections:
-            cause = instance.connect_error or "the check has not finished"
-            warnings.append(f"the service receives calls as soon as it accepts connections ({cause})")
-        declared = sum(it.declaration.max_concurrent for it in self._services.instances.values())
-        if instance.declaration.max_concurrent and declared > self._slots:
-            warnings.append(
-                f"each call takes a slot, and {self._node_name} has only {self._slots} for services with a total "
-                f"max_concurrent of {declared}: raise [worker] slots there"
-            )
-        return warnings
-
     def _load(self) -> None:
         """Read the saved service registrations from disk. A failure is recorded in `_load_error`, not raised."""
         try:
@@ -282,6 +264,11 @@ class Registrations:
                 self._withdrawn.append((name, old.declaration.url))
         self._registered = registered
         self._apply()
+
+
+def _unreachable_warning(instance: ServiceInstance) -> str:
+    cause = instance.connect_error or "the check has not finished"
+    return f"the service receives calls as soon as it accepts connections ({cause})"
 
 
 def _url_matches(url: str, url_filter: str) -> bool:

@@ -45,7 +45,8 @@ from taskd.worker.journal.journal import Journal
 from taskd.worker.runner.base import WorkerContext, base_environment
 from taskd.worker.runner.commands import CommandRunner
 from taskd.worker.runner.handlers.pool import HandlerPool
-from taskd.worker.runner.http import DirectCalls, HttpRunner
+from taskd.worker.runner.http import HttpRunner
+from taskd.worker.runner.http_client import DirectCalls
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from taskd.worker.runner.output.output import Output
 from taskd.worker.runner.output.retention import Stream
@@ -142,7 +143,7 @@ class WorkerRunners:
         calls = CallsAsTaskUser(context, self.supervisor) if self.supervisor.runs_tasks_as_other_user else DirectCalls()
         self.services = Services(calls, self.report_offer)
         self.registrations = Registrations(registrations_path, self.services, name)
-        self.registrations.configure(settings.services, restricted_users, slots)
+        self.registrations.configure(settings.services, restricted_users)
         self.runner = Runner(
             self.output,
             self.supervisor,
@@ -247,7 +248,7 @@ class WorkerRunners:
         self.gpus.apply_setting(settings.gpus)
         self._report_gpu_names()
         self.software.apply_settings(settings)
-        self.registrations.configure(settings.services, restricted_users, build_offer(settings, ()).slots)
+        self.registrations.configure(settings.services, restricted_users)
         self.services.reset_failures()
 
     async def check_settings(self) -> None:

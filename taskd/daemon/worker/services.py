@@ -3,6 +3,9 @@
 A worker accepts a service's types while the service accepts connections. Failed calls are only reported here; the
 leader's circuit breakers stop further dispatch (scheduler/leader/breakers.py).
 
+A call is *abandoned* if its attempt was killed before the service responded. The service is probably still working on
+it, so it keeps its place in `max_concurrent`. Nobody awaits its result, so neither a drain nor a stop waits for it.
+
 See docs/decisions/0102-http-services.md for the rationale.
 """
 
@@ -21,11 +24,12 @@ from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import SERVICE_TIMEOUT_S, ErrorInfo, HttpCall, TaskSpec, error_info
 from taskd.daemon.logs import log
 from taskd.protocol.messages import AttemptKey, ServiceInfo
-from taskd.util.formats.limits import SERVICES_MAX
+from taskd.util.formats.limits import SERVICE_CONCURRENCY_MAX, SERVICES_MAX
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.urls import redact_http_url
 from taskd.util.system.dedicated_thread import run_in_new_thread
-from taskd.worker.runner.http import CallResult, HttpCalls
+from taskd.worker.runner.http_client import HalfClosingCalls
+from taskd.worker.runner.http_response import CallResult
 
 TICK_S = 0.5
 CHECK_S = 5.0  # Interval between checks of a healthy service. Some servers log each check.
@@ -33,6 +37,7 @@ CONNECT_S_MAX = 10.0
 CHECK_WAIT_S = 1.0  # How long startup, a reload or a registration waits for a check. A slower check keeps running.
 FAILED_CALL_S = 600.0  # An older failure is stale if the service has had no calls since.
 STARTUP_GRACE_S = 10.0  # A service may register this long before it listens, without being reported as a problem.
+ABANDONED_S_MAX = 600.0
 SHOWN_URL_CHARS_MAX = 255
 
 _WITHDRAWN = CallResult(
@@ -58,6 +63,7 @@ class ServiceInstance:
         self.call_error = ""  # from the last call that showed whether the service works
         self.has_timed_out = False  # whether `call_error` is a timeout
         self.open_calls = 0
+        self.abandoned_calls: set[asyncio.Task[CallResult]] = set()
         self.drained: asyncio.Event | None = None  # None until the instance is withdrawn
         self.failed_at = 0.0
         self.starting_until = 0.0
@@ -76,6 +82,7 @@ class ServiceInstance:
         info = ServiceInfo(
             self.name, declared.types, "up", declared.max_concurrent, self.timeout_s, declared.retries, self.display_url
         )
+        info = replace(info, abandoned_calls=min(len(self.abandoned_calls), SERVICE_CONCURRENCY_MAX))
         if self.drained is not None:
             return replace(info, state="draining")
         return info if self.accepts_connections else replace(info, state="down")
@@ -91,8 +98,16 @@ class ServiceInstance:
     @property
     def needs_check(self) -> bool:
         # A single-threaded server accepts nothing during a call, and checks would fill its accept queue.
-        is_busy = self.open_calls > 0 and self.accepts_connections and not self.call_error
-        return self.check is None and not is_busy and monotonic() >= self.check_due_at
+        if self.abandoned_calls:
+            is_busy = not self.call_error or self.has_timed_out
+        else:
+            is_busy = self.open_calls > 0 and not self.call_error
+        return self.check is None and not (is_busy and self.accepts_connections) and monotonic() >= self.check_due_at
+
+    def close_abandoned_calls(self) -> None:
+        for call in self.abandoned_calls:
+            call.cancel()
+        self.abandoned_calls.clear()
 
     def reset_failures(self) -> None:
         self.call_error = ""
@@ -132,12 +147,13 @@ class Services:
         on_change: Called when `offered` has changed.
     """
 
-    def __init__(self, calls: HttpCalls, on_change: Callable[[], None]) -> None:
+    def __init__(self, calls: HalfClosingCalls, on_change: Callable[[], None]) -> None:
         self._calls = calls
         self._on_change = on_change
         self.instances: dict[str, ServiceInstance] = {}  # by name
         self.draining: list[ServiceInstance] = []  # withdrawn or replaced, but with open calls
         self._by_type: dict[str, ServiceInstance] = {}
+        self._detached_calls: set[asyncio.Task[CallResult]] = set()  # abandoned or cancelled, but not yet finished
         self.offered: tuple[ServiceInfo, ...] = ()
         self.problems: list[Problem] = []
 
@@ -157,6 +173,7 @@ class Services:
             instance.declaration = declaration
         self._by_type = {type: it for it in self.instances.values() for type in it.declaration.types}
         for instance in old.values():
+            instance.close_abandoned_calls()
             if instance.open_calls:
                 instance.drained = asyncio.Event()
                 self.draining.append(instance)
@@ -176,12 +193,13 @@ class Services:
             await asyncio.wait(checks, timeout=CHECK_WAIT_S)
 
     async def recheck(self, instance: ServiceInstance) -> None:
-        """Check the connection to a service that has just registered, and clear its call error.
+        """Check the connection to a service that has just registered, and clear its call error and abandoned calls.
 
         Waits up to CHECK_WAIT_S, so that the registration response can report whether the service is reachable.
         """
         if not instance.connect_error:  # Repeated registrations must not hide an outage.
             instance.starting_until = monotonic() + STARTUP_GRACE_S
+        instance.close_abandoned_calls()
         instance.reset_failures()
         self._update()
         with contextlib.suppress(TimeoutError):
@@ -276,7 +294,10 @@ class Services:
         earlier_error = instance.call_error
         instance.open_calls += 1
         try:
-            result = await self._calls.call(key, spec)
+            if instance.declaration.max_concurrent:
+                result = await self._call_or_abandon(instance, key, spec)
+            else:
+                result = await self._calls.call(key, spec)
         except asyncio.CancelledError:
             if 0 < spec.timeout_s <= monotonic() - started_at:
                 instance.on_failed(
@@ -293,6 +314,37 @@ class Services:
             self._update()
         return result
 
+    async def _call_or_abandon(self, instance: ServiceInstance, key: AttemptKey, spec: TaskSpec) -> CallResult:
+        """Make a call that outlives a cancellation as an abandoned call.
+
+        The new offer is reported before the cancellation propagates, and so before the attempt's outcome. Otherwise
+        the worker would start the next call in its place.
+        """
+        call = asyncio.create_task(self._calls.call(key, spec))
+        try:
+            await asyncio.wait([call])
+        except asyncio.CancelledError:
+            if call.done():
+                return call.result()
+            timer = asyncio.get_running_loop().call_later(ABANDONED_S_MAX, call.cancel)
+            self._detached_calls.add(call)
+            call.add_done_callback(partial(self._on_detached_call_done, instance, timer))
+            if instance.drained is None and self._calls.half_close(key):
+                instance.abandoned_calls.add(call)
+                self._update()
+            else:
+                call.cancel()
+            raise
+        return call.result()
+
+    def _on_detached_call_done(
+        self, instance: ServiceInstance, timer: asyncio.TimerHandle, call: asyncio.Task[CallResult]
+    ) -> None:
+        timer.cancel()
+        self._detached_calls.remove(call)
+        instance.abandoned_calls.discard(call)
+        self._update()
+
     def _finish_call(self, instance: ServiceInstance) -> None:
         """Count a call as closed. If it was the last call of a withdrawn instance, mark the instance as drained."""
         instance.open_calls -= 1
@@ -303,6 +355,9 @@ class Services:
 
     async def close(self) -> None:
         self._on_change = lambda: None  # A check may still complete.
+        for call in self._detached_calls:
+            call.cancel()
+        await asyncio.gather(*self._detached_calls, return_exceptions=True)
         await self._calls.close()
 
 

@@ -15,7 +15,9 @@ from taskd.util.ipc.asyncio_loop import AsyncioWatcher
 from taskd.util.ipc.frames import FrameStream, encode_frame, write_all
 from taskd.util.ipc.loop import FrameChannel
 from taskd.util.system import event_loop, linux
-from taskd.worker.runner.http import CallResult, DirectCalls, unexpected_failure
+from taskd.worker.runner.http import NO_RESPONSE
+from taskd.worker.runner.http_client import DirectCalls
+from taskd.worker.runner.http_response import CallResult, unexpected_failure
 
 RESPONSES_FD = 3
 REQUESTS_FD = 4
@@ -35,14 +37,24 @@ class CancelCall(Struct, frozen=True, tag=True):
     number: int
 
 
-class CallFinished(Struct, frozen=True):
+class HalfCloseCall(Struct, frozen=True, tag=True):
+    """Closes the sending side of a call's connection. If that is impossible, the call finishes at once."""
+
+    number: int
+
+
+class ReadyForCalls(Struct, frozen=True, tag=True):
+    """The first response. No request is sent before it, so a process that dies without it has made no call."""
+
+
+class CallFinished(Struct, frozen=True, tag=True):
     """The response to StartCall."""
 
     number: int
     result: CallResult
 
 
-_decode = msgspec.msgpack.Decoder(StartCall | CancelCall).decode
+_decode = msgspec.msgpack.Decoder(StartCall | CancelCall | HalfCloseCall).decode
 
 
 def main(_arguments: list[str]) -> None:
@@ -53,7 +65,7 @@ def main(_arguments: list[str]) -> None:
 async def _serve(worker: socket.socket) -> None:
     """Start and cancel calls as the worker requests, until it closes the socket."""
     calls = DirectCalls()
-    running: dict[int, asyncio.Task[None]] = {}
+    running: dict[int, tuple[AttemptKey, asyncio.Task[None]]] = {}
     is_closed = asyncio.Event()
 
     async def call_and_respond(start: StartCall) -> None:
@@ -62,19 +74,30 @@ async def _serve(worker: socket.socket) -> None:
         except Exception as error:  # The exception becomes the task's error.
             response = CallFinished(start.number, unexpected_failure(error))
         running.pop(start.number, None)
-        write_all(RESPONSES_FD, encode_frame(msgspec.msgpack.encode(response)))
+        _respond(response)
 
     def on_frames(frames: list[bytes]) -> None:
         for message in map(_decode, frames):
             if isinstance(message, StartCall):
-                running[message.number] = group.create_task(call_and_respond(message))
+                running[message.number] = message.key, group.create_task(call_and_respond(message))
             elif message.number in running:
-                running.pop(message.number).cancel()
+                key, task = running[message.number]
+                if isinstance(message, HalfCloseCall):
+                    if calls.half_close(key):
+                        continue
+                    _respond(CallFinished(message.number, CallResult(error=NO_RESPONSE)))
+                del running[message.number]
+                task.cancel()
 
     await calls.open()
     async with asyncio.TaskGroup() as group:
         FrameChannel(AsyncioWatcher(), FrameStream(worker), on_frames, lambda _reason: is_closed.set())
+        _respond(ReadyForCalls())
         await is_closed.wait()
-        for task in running.values():
+        for _key, task in running.values():
             task.cancel()
     await calls.close()
+
+
+def _respond(response: ReadyForCalls | CallFinished) -> None:
+    write_all(RESPONSES_FD, encode_frame(msgspec.msgpack.encode(response)))

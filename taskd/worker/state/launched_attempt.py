@@ -20,7 +20,7 @@ from taskd.core.tasks.spec import (
     error_info,
     is_lost_with_shared_process,
 )
-from taskd.errors import NO_RESPONSE_TYPE
+from taskd.errors import INVALID_RESPONSE_TYPE, NO_RESPONSE_TYPE
 from taskd.protocol.messages import AttemptEnded, AttemptProgress, Phase, SnapshotStatus
 from taskd.util.formats.limits import BUILT_IN_TYPES
 from taskd.worker.state.run_queue import Allocation
@@ -135,6 +135,8 @@ class LaunchedAttempt(Struct, eq=False):
                     runner_report, error=None, warnings=(*runner_report.warnings, runner_report.error.message)
                 )
                 return replace(finished, outcome=Outcome.OK, report=encode(success))
+            if runner_report.is_final and runner_report.error and runner_report.error.type == INVALID_RESPONSE_TYPE:
+                return finished  # This call may have done its work too.
             if self.outcome_override is Outcome.TIMEOUT and not self.spec.timeout_s:
                 finished = replace(finished, report=encode(_with_timeout_advice(runner_report, self.default_timeout_s)))
             return replace(finished, outcome=self.outcome_override)

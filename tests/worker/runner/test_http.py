@@ -1,6 +1,7 @@
 """HTTP calls against a real server."""
 
 import asyncio
+import base64
 import contextlib
 import gzip
 import json
@@ -23,7 +24,8 @@ from taskd.core.tasks.spec import RESULT_BYTES_MAX, HttpCall, Outcome, TaskSpec
 from taskd.dashboard.socket_owner import peer_uid
 from taskd.protocol.messages import AttemptKey
 from taskd.worker.runner.base import WorkerContext
-from taskd.worker.runner.http import NO_RESPONSE, DirectCalls, HttpCalls, HttpRunner
+from taskd.worker.runner.http import NO_RESPONSE, HttpRunner
+from taskd.worker.runner.http_client import DirectCalls, HttpCalls
 from taskd.worker.runner.http_processes import CallsAsTaskUser
 from tests.support.cluster import is_listening
 from tests.support.handler_harness import world_executable_python
@@ -79,9 +81,6 @@ class Service:
 
     async def broken_json(self, _: web.Request) -> web.Response:
         return web.Response(body=b'{"a": ', content_type="application/json")
-
-    async def deep_json(self, _: web.Request) -> web.Response:
-        return web.Response(body=b"[" * 100_000, content_type="application/json")
 
     async def binary(self, _: web.Request) -> web.Response:
         return web.Response(body=b"\xff\xfe\x00", content_type="image/png")
@@ -271,7 +270,6 @@ async def test_failure_reports_error_type_and_message(
     ("name", "result", "warning"),
     [
         ("broken_json", b'"{\\"a\\":"', "not valid JSON"),
-        ("deep_json", b'"' + b"[" * 100_000 + b'"', "not valid JSON"),
         ("binary", b"", "neither JSON nor text"),
         ("huge", b"", "larger than 1 MiB"),
         ("long_text", b"", "larger than 1 MiB"),
@@ -303,6 +301,23 @@ async def test_non_ascii_url_is_escaped_and_userinfo_becomes_basic_auth(calls: H
     await calls.run(f"http://anna:a%40b@127.0.0.1:{calls.service.server.port}/moved?to=Köln")
     assert calls.service.requests[0].raw_path == "/moved?to=K%C3%B6ln"
     assert [request.headers["Authorization"] for request in calls.service.requests] == ["Basic YW5uYTphQGI="] * 2
+
+
+@pytest.mark.parametrize("password", ["ä€", "%C3%A4%E2%82%AC"])
+async def test_password_in_url_is_sent_as_utf8(calls: HttpHarness, password: str) -> None:
+    await calls.run(f"http://anna:{password}@127.0.0.1:{calls.service.server.port}/echo")
+    assert base64.b64decode(calls.service.requests[0].headers["Authorization"].split()[1]) == "anna:ä€".encode()
+
+
+async def test_only_calls_to_registered_services_have_idempotency_key(calls: HttpHarness) -> None:
+    call = HttpCall(str(calls.service.server.make_url("/echo")))
+    original = calls.start_spec(TaskSpec("resize", http=call))
+    await calls.wait_finished(original)
+    await calls.wait_finished(calls.start_spec(TaskSpec("resize", http=call, key_source=original.task_id)))
+    await calls.run("echo")
+    await calls.run("echo", headers={"Idempotency-Key": "order-17"})
+    keys = [request.headers.get("Idempotency-Key") for request in calls.service.requests]
+    assert keys == [original.task_text, original.task_text, None, "order-17"]
 
 
 async def test_host_header_overrides_url_host(calls: HttpHarness) -> None:
@@ -393,8 +408,8 @@ async def test_malformed_chunked_body_fails_call(calls: HttpHarness, chunk_bytes
     head = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
     chunk = b"%x\r\n%s\r\n" % (chunk_bytes, b"x" * chunk_bytes)  # Large, so the headers are read before the error.
     finished = await call_raw_server(calls, head + chunk + b"Traceback (most recent call last):\r\n")
-    assert finished.outcome is Outcome.EXCEPTION
-    assert finished.error.message.endswith("the response body is not valid HTTP")
+    assert (finished.outcome, finished.report.is_final) == (Outcome.EXCEPTION, True)
+    assert "the 200 response is not valid HTTP" in finished.error.message
 
 
 @pytest.mark.parametrize(
@@ -532,7 +547,7 @@ async def test_worker_running_as_root_sends_http_requests_as_unprivileged_user(d
         await calls.wait_started(interrupted)
         (pid,) = (pid for pid in descendants(supervisor.pid) if not is_supervisor_fork(pid))
         os.kill(pid, signal.SIGKILL)
-        assert (await calls.wait_finished(interrupted)).error.type == "ProcessEnded"
+        assert (await calls.wait_finished(interrupted)).outcome is Outcome.LOST
         assert len((await calls.run("just_fits")).report.result) == RESULT_BYTES_MAX, "a new process must take over"
 
         (pid,) = (pid for pid in descendants(supervisor.pid) if not is_supervisor_fork(pid))

@@ -10,7 +10,8 @@ import pytest
 
 from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import HttpCall, Outcome, TaskSpec
-from taskd.worker.runner.http import DirectCalls, HttpRunner
+from taskd.worker.runner.http import HttpRunner
+from taskd.worker.runner.http_client import DirectCalls
 from taskd.worker.runner.secrets import VALUE_BYTES_MAX, SecretRefused, Secrets
 from tests.support.handler_harness import HandlerHarness, result_of
 from tests.support.runner_harness import (

@@ -252,6 +252,9 @@ function healthBadge(health) {
   return html`<span title=${tooltip}>${stateBadge(state, health.replace("_", " "))}</span>`;
 }
 
-function openCalls({ open_calls: open, capacity }) {
-  return html`${number(open)} of ${number(capacity)}${capacity ? bar(open, capacity, "capacity in use") : ""}`;
+function openCalls({ open_calls: awaited, abandoned_calls: abandoned, capacity }) {
+  const open = awaited + abandoned;
+  const tooltip = "Cancelled or timed out, but the service has not responded yet";
+  return html`${number(open)} of ${number(capacity)}${capacity ? bar(open, capacity, "capacity in use") : ""}
+    ${abandoned ? html`<small title=${tooltip}>${number(abandoned)} abandoned</small>` : ""}`;
 }
