@@ -29,6 +29,7 @@ from taskd.client.handler import django_support
 from taskd.client.handler.default_type import default_type
 from taskd.client.handler.hints import Parameters
 from taskd.client.handler.task_function import TaskFunction, add_submit_methods
+from taskd.errors import Forbidden
 from taskd.util.formats.limits import BUILT_IN_TYPES, CONCURRENCY_MAX, DURATION_S_MAX, HANDLER_ENTRY_POINTS, RETRIES_MAX
 from taskd.util.formats.values import parse_duration_s, parse_retry_after_s
 from taskd.util.system.running_task import handler_call
@@ -96,7 +97,8 @@ class Input(msgspec.Struct, frozen=True):
         index: The index, for an array task.
         state: The final state, such as "succeeded" or "failed".
         exit_code: A command's exit code.
-        result: The value that the handler or HTTP service returned.
+        result: The value that the handler or HTTP service returned. Reading it raises Forbidden if the task is hidden.
+        hidden: Whether this is another user's task, of which only the state is known.
     """
 
     id: str = ""
@@ -105,10 +107,25 @@ class Input(msgspec.Struct, frozen=True):
     state: str = "succeeded"
     exit_code: int | None = None
     result: Any = None
+    hidden: bool = False
 
 
 progress_reports: dict[str, tuple[float | None, str]] = {}  # In handler processes: the latest report, by fence.
-_read_input = msgspec.json.Decoder(Input).decode
+_decode_input = msgspec.json.Decoder(Input).decode
+
+
+class _HiddenInput(Input, frozen=True):
+    """Another user's task. Its result must not be mistaken for None."""
+
+    def __getattribute__(self, name: str) -> Any:
+        if name == "result":
+            raise Forbidden(f"task {self.id} belongs to another user, so its result is hidden")
+        return super().__getattribute__(name)
+
+
+def _read_input(line: bytes) -> Input:
+    outcome = _decode_input(line)
+    return _HiddenInput(*msgspec.structs.astuple(outcome)) if outcome.hidden else outcome
 
 
 class Current(msgspec.Struct, frozen=True):
