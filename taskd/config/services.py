@@ -39,7 +39,7 @@ class ServiceDeclaration(Struct, frozen=True, omit_defaults=True):
 
     url: str  # may contain a password
     types: tuple[str, ...]
-    max_concurrent: int = 0  # 0: only the worker's slots limit in-flight calls
+    max_concurrent: int = 0  # 0: each call takes a slot of the worker instead
     timeout: float | None = None  # seconds; 0: none; None: the default for HTTP calls
     retries: int = 0
 

@@ -17,8 +17,8 @@ TypeHealth = Literal["up", "degraded", "failing", "down", "no_instance"]
 class ServiceRequest(RequestBody, frozen=True):
     """A service declaration. It fully replaces any earlier declaration with the same name.
 
-    `types` defaults to the service's name. `max_concurrent` limits in-flight calls to this instance; without it, only
-    the worker's slots do. `timeout` (0: none; default: ten minutes) and `retries` apply to tasks that do not set their
+    `types` defaults to the service's name. `max_concurrent` limits in-flight calls to this instance; without it, each
+    call takes a slot. `timeout` (0: none; default: ten minutes) and `retries` apply to tasks that do not set their
     own.
     """
 

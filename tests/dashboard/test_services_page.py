@@ -321,6 +321,14 @@ def test_service_instance_with_unusually_long_running_call_is_flagged_as_hung(vi
     assert visitor.page.get_by_text("may be hung").count() == 1
 
 
+def test_abandoned_calls_count_toward_capacity(visit: Visit) -> None:
+    visitor = visit()
+    instance = replace(instance_view("app", 1, ["mail"], statistics()), abandoned_calls=2)
+    show_response(visitor, service_list([], [instance]))
+    eventually(lambda: rows_of(visitor.page, "Instances"))
+    assert rows_of(visitor.page, "Instances")[0]["open calls"] == "5 of 8 2 abandoned"
+
+
 def test_resolved_outage_and_slowdown_are_not_flagged(visit: Visit) -> None:
     outage = statistics(failing_steps=3)
     rolled_back = replace(outage, failures_series=[*outage.failures_series[:-1], 0])

@@ -13,12 +13,12 @@ const CREDENTIALS = `taskd:${randomBytes(16).toString("hex")}`;
 
 class InvalidParams extends Error {}
 
-function execute(params, { taskId, upstream: [price] }) {
+function execute(params, { idempotencyKey, upstream: [price] }) {
   if (typeof params?.customer !== "string") {
     throw new InvalidParams("customer must be a string");
   }
-  // A task can run twice. Its ID is the same in all attempts, so pass it to the payment provider as an idempotency key.
-  return { customer: params.customer, cents: price.cents, payment: taskId };
+  // A task can run twice. This key is the same each time, so pass it on to the payment provider.
+  return { customer: params.customer, cents: price.cents, payment: idempotencyKey };
 }
 
 async function taskd(method, path, body) {
@@ -53,7 +53,8 @@ async function call(request) {
   try {
     const upstreamIds = request.headers["x-taskd-after"]?.split(",") ?? [];
     const upstream = await Promise.all(upstreamIds.map(upstreamResult));
-    return [200, await execute(await json(request), { taskId: request.headers["x-taskd-task-id"], upstream })];
+    const idempotencyKey = request.headers["idempotency-key"];
+    return [200, await execute(await json(request), { idempotencyKey, upstream })];
   } catch (error) {
     const details = { type: error.constructor.name, message: error.message, traceback: error.stack };
     return [error instanceof InvalidParams ? 422 : 500, { error: details }];

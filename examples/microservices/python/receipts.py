@@ -5,7 +5,7 @@ from typing import Any
 from service import InvalidParams, serve
 
 
-def execute(params: dict[str, Any], upstream: list[Any]) -> str:
+def execute(params: dict[str, Any], upstream: list[Any], _idempotency_key: str) -> str:
     if "order" not in params:
         raise InvalidParams("order is missing")
     (payment,) = upstream

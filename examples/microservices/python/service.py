@@ -20,8 +20,9 @@ from urllib.parse import quote
 
 STOP_SIGNALS = {signal.SIGTERM, signal.SIGINT}
 
-# Receives the params and the results of the upstream tasks, and returns a JSON value.
-Task = Callable[[Any, list[Any]], Any]
+# Receives the params, the results of the upstream tasks, and a key that is the same if the work is repeated. Returns a
+# JSON value.
+Task = Callable[[Any, list[Any], str], Any]
 
 
 class InvalidParams(ValueError):
@@ -62,7 +63,8 @@ class _Call(BaseHTTPRequestHandler):
             params = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             upstream_ids = filter(None, self.headers.get("X-Taskd-After", "").split(","))
             execute = self._tasks[self.headers["X-Taskd-Type"]]
-            body = json.dumps(execute(params, [_upstream_result(task_id) for task_id in upstream_ids]))
+            upstream = [_upstream_result(task_id) for task_id in upstream_ids]
+            body = json.dumps(execute(params, upstream, self.headers["Idempotency-Key"]), allow_nan=False)
             status = HTTPStatus.OK
         except Exception as error:
             details = {"type": type(error).__name__, "message": str(error), "traceback": traceback.format_exc()}

@@ -44,7 +44,7 @@ Examples:
     "--max-concurrent",
     type=click.IntRange(1, SERVICE_CONCURRENCY_MAX),
     metavar="N",
-    help="Make at most N concurrent calls to this instance. Default: the worker's slots.",
+    help="Make at most N concurrent calls to this instance. Without it, each call takes a slot of the worker.",
 )
 @click.option("--timeout", type=DURATION, metavar="TIME", help="For tasks that set none; 0: no limit. Default: 10m.")
 @click.option("--retries", type=integer_type(RETRIES_MAX), metavar="N", help="For tasks that set none. Default: 0.")

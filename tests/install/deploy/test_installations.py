@@ -29,7 +29,7 @@ class Greeter(http.server.BaseHTTPRequestHandler):
         params = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.send_response(200)
         self.end_headers()
-        self.wfile.write(f"Hello, {params['name']}".encode())
+        self.wfile.write(json.dumps(f"Hello, {params['name']}").encode())
 http.server.HTTPServer(("127.0.0.1", 8765), Greeter).serve_forever()
 """
 SKIP_REASON = package_skip_reason()

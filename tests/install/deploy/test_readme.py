@@ -91,7 +91,7 @@ def test_readme_works_on_three_booted_machines(lab: Lab) -> None:
     save_program(lab, "Call your microservices", "greet.php")
     serve = inline_command("Call your microservices", "php -S")
     in_clone(lab, f"systemd-run --user --same-dir {serve}")
-    lab.anna_until("curl --silent http://127.0.0.1:8765/")
+    lab.anna_until("curl --silent http://127.0.0.1:8764/")
     register, call_service = commands_in("Call your microservices")
     assert "Hello, Anna" in in_clone(lab, register, call_service)
     assert "greet" in lab.anna(inline_command("Call your microservices", "taskd service list"))

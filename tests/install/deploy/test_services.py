@@ -98,7 +98,7 @@ http.createServer(async (request, response) => {
     fs.writeFileSync("/srv/thumbs/held", "");
     await setTimeout(100);
   }
-  response.end("resized");
+  response.end(JSON.stringify("resized"));
 }).listen(3000, "127.0.0.1");
 """
 
