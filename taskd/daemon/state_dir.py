@@ -5,10 +5,12 @@ releases them however the process dies, and tasks do not inherit them.
 """
 
 import contextlib
+import fcntl
 import os
 import secrets
 import shlex
 import stat
+import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Annotated
@@ -29,6 +31,8 @@ from taskd.util.system.private_files import save_private, try_lock
 
 YEAR_2025_S = 1_735_689_600  # The epoch for node IDs, which keeps them short.
 NODE_ID_MAX = (1 << 63) - 1
+CLEANUP_LOCK_ATTEMPTS = 100
+CLEANUP_LOCK_RETRY_S = 0.1
 
 
 class StateDirectory:
@@ -45,6 +49,7 @@ class StateDirectory:
         try:
             with _as_config_error(path):
                 path.mkdir(mode=0o700, parents=True, exist_ok=True)
+                self._protect_from_cleanup()
                 if paths.is_in_memory(str(path)):
                     log("warning", "the state is in memory (tmpfs): a reboot deletes it", state_dir=str(path))
             for role in self.roles:
@@ -99,6 +104,22 @@ class StateDirectory:
         for lock in self._locks:
             os.close(lock)
         self._locks.clear()
+
+    def _protect_from_cleanup(self) -> None:
+        """Hold a shared flock on the directory, so that systemd-tmpfiles deletes no old files in it, as in /var/tmp.
+
+        A user service keeps its program next to its state there, so their common parent is locked instead.
+        """
+        is_user_service = self.path.parent.name == f"taskd-{os.geteuid()}"
+        directory = self.path.parent if is_user_service else self.path
+        with contextlib.suppress(OSError):  # Not every file system can lock a directory.
+            self._locks.append(os.open(directory, os.O_RDONLY | os.O_DIRECTORY))
+            for _ in range(CLEANUP_LOCK_ATTEMPTS):  # systemd-tmpfiles holds an exclusive lock while it is inside.
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(self._locks[-1], fcntl.LOCK_SH | fcntl.LOCK_NB)
+                    return
+                time.sleep(CLEANUP_LOCK_RETRY_S)
+            log("warning", "another process has locked the state directory, so old files in it may be cleaned up")
 
     def _create_and_lock(self, directory: Path) -> None:
         """Create a role's directory if necessary, check that other users cannot change it, and lock it."""

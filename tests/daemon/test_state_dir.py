@@ -1,6 +1,7 @@
 """The state directory: one daemon per role, a stable identity across restarts, and exclusive use of the socket."""
 
 import os
+import shutil
 import socket
 import stat
 import subprocess
@@ -315,3 +316,23 @@ def test_releasing_socket_path_that_was_never_bound_succeeds(tmp_path):
     reservation = reserve_socket(NodeSection(socket=str(tmp_path / "a.sock")), ("worker",))
     assert isinstance(reservation, SocketReservation)
     reservation.close()
+
+
+@pytest.mark.skipif(not shutil.which("systemd-tmpfiles"), reason="requires systemd-tmpfiles")
+@pytest.mark.parametrize("is_user_service", [True, False], ids=["user service", "--state-dir"])
+def test_systemd_tmpfiles_deletes_nothing_while_any_daemon_uses_the_state(
+    tmp_path: Path, is_user_service: bool
+) -> None:
+    var_tmp = tmp_path / "var-tmp"
+    path = var_tmp / f"taskd-{os.geteuid()}/state" if is_user_service else var_tmp / "state"
+    scheduler, worker = StateDirectory(path, ["scheduler"]), StateDirectory(path, ["worker"])
+    kept = [path / "worker/services.json", *([path.parent / "programs/taskd"] if is_user_service else [])]
+    for file in (*kept, var_tmp / "unrelated"):
+        file.parent.mkdir(exist_ok=True)
+        file.touch()
+    (tmp_path / "age.conf").write_text(f"e {var_tmp} - - - 0\n")
+    scheduler.close()
+    subprocess.run(["systemd-tmpfiles", "--clean", tmp_path / "age.conf"], check=True)
+    worker.close()
+    assert all(file.exists() for file in kept)
+    assert not (var_tmp / "unrelated").exists()
