@@ -1,3 +1,3 @@
 """The version of the program, in one place."""
 
-VERSION = "0.12.0"
+VERSION = "0.13.0.dev0"

@@ -457,7 +457,7 @@ ON_NEW_MACHINES = {
         check="wait %1",
     ),
     "machines.md": GuideScenario(
-        replacements={"ws{1..18}": "lab{4..5}", "git pull": """sed -i 's/^VERSION = "[^"]*/&.1/' taskd/version.py"""},
+        replacements={"ws{1..18}": "lab{4..5}", "git pull": """sed -i 's/^VERSION = "/&9/' taskd/version.py"""},
         before={"taskd install": f"{IN_THE_CHECKOUT} && {INSTALL}"},
         prompts={"taskd node add lab2 lab3": ("[y/N]", "n")},
         check="taskd doctor",

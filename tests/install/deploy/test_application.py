@@ -92,12 +92,10 @@ def test_shared_environment_for_taskd_and_application_can_be_upgraded(lab: Lab) 
         lab[number].run("rm -r /srv/shop/current/packages/six*")
     run_in_login_shell(lab, "anna", INSTALL_TOGETHER, SWITCH)
     assert results_from_all_workers(lab) == [[1, "release 2"]] * 3
-    run_in_login_shell(
-        lab, "anna", f"""sed -i 's/"{VERSION}"/"{VERSION}.1"/' taskd/taskd/version.py""", INSTALL_TOGETHER
-    )
+    run_in_login_shell(lab, "anna", f"""sed -i 's/"{VERSION}"/"99.0"/' taskd/taskd/version.py""", INSTALL_TOGETHER)
     run_in_login_shell(lab, "anna", "/opt/taskd/bin/taskd node upgrade")
     nodes = map(json.loads, lab.anna("taskd node list --json").splitlines())
-    assert {node["version"] for node in nodes} == {f"{VERSION}.1"}
+    assert {node["version"] for node in nodes} == {"99.0"}
     assert results_from_all_workers(lab) == [[1, "release 2"]] * 3
 
 
