@@ -66,6 +66,7 @@ class Node:
             self.worker = Worker(info, offer, self.utc, self.awake)
             self._components.append((self.worker, worker.ON_EVENT, worker.ON_MESSAGE))
         self._is_stopping = False
+        self._deferred_stop: ev.StopRequested | None = None  # for the scheduler, once the worker has stopped
         self._utc_offset_s = 0.0
         self._suspended_s = 0.0
 
@@ -99,6 +100,11 @@ class Node:
             self._utc_offset_s = event.utc_offset_s
         elif isinstance(event, ev.StopRequested):
             self._is_stopping = True
+            if self.worker is not None and self.scheduler is not None:
+                # The worker's last tasks need a leader: they submit tasks, read results and upload files.
+                self.worker.on_stop_requested(event, now)
+                self._deferred_stop = event
+                return
         for component, on_event, _ in self._components:
             if (handler := on_event.get(type(event))) is not None:
                 handler(component, event, now)
@@ -129,6 +135,11 @@ class Node:
                     is_settled = False
                 else:
                     for_shell.append(effect)
+            if is_settled and self._deferred_stop is not None and self.worker is not None and self.worker.has_stopped:
+                assert self.scheduler is not None
+                self.scheduler.leadership.on_stop_requested(self._deferred_stop, now)
+                self._deferred_stop = None
+                is_settled = False
             # Another round would find nothing, and cost as much as the first round. The simulator checks this.
             if is_settled:
                 break

@@ -421,17 +421,19 @@ class StopRequested(Event, frozen=True):
     """Shut down gracefully, and requeue the attempts that have not started.
 
     Commands get SIGTERM, then SIGKILL after `grace_s`, and the node waits for their files. All other tasks have
-    `grace_s` to finish and are then interrupted. With `keeps_tasks`, the node is about to restart, and commands keep
-    running in the meantime.
+    `grace_s` to finish and are then interrupted; service, HTTP and handler calls have `call_wait_s` if that is longer.
+    With `keeps_tasks`, the node is about to restart, and commands keep running in the meantime.
     """
 
     grace_s: float
     keeps_tasks: bool = False
+    call_wait_s: float = 0.0
 
 
 class StopForced(Event, frozen=True):
     """After StopRequested: skip the rest of the grace period and do not wait for files. For `reason`, see
-    AbortDelivery.
+    AbortDelivery. With `spares_calls`, the node still waits for service, HTTP and handler calls.
     """
 
     reason: str
+    spares_calls: bool = False

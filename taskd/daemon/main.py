@@ -41,7 +41,7 @@ from taskd.daemon.startup import (
     wait_for_users,
 )
 from taskd.daemon.state_dir import StateDirectory, load_or_create_identity, reserve_socket
-from taskd.daemon.stopping import wait_until_stopped
+from taskd.daemon.stopping import wait_for_local_worker, wait_until_stopped
 from taskd.daemon.worker.runners import WorkerRunners
 from taskd.errors import ConfigError, DiskUnresponsive, TaskdError
 from taskd.protocol.messages import NodeInfo, Role, is_printable
@@ -59,6 +59,8 @@ from taskd.util.system.thread_pool import prestarted_thread_pool
 from taskd.version import VERSION
 
 KEY_POLL_S = 0.2
+# One Ctrl-C arrives twice if a parent process forwards it, as the loader of the single-file executable does.
+REPEATED_CTRL_C_S = 0.2
 # The same exit code as for a usage error. Service managers are configured not to restart after it.
 EXIT_INVALID_SETTINGS = 2
 # Allocations between garbage collections (the default is 700). There is little cyclic garbage, and repeatedly scanning
@@ -115,10 +117,10 @@ class Daemon:
         self._notifier = Notifier(os.environ)
         self._startup = StartupReporter(self._notifier)
         self._is_founder = False  # this process created the cluster key
-        self._is_restarting = False
         self._reload_problems: list[Problem] = []  # key and certificate problems, until the next reload
         self._stop_requested = asyncio.Event()
-        self._was_signalled = False  # whether SIGTERM or SIGINT was received
+        self._first_signal: int | None = None  # SIGTERM, SIGINT or SIGUSR2
+        self._signalled_at = 0.0
         self._force_stop_requested = asyncio.Event()
         self._reload_requested = asyncio.Event()
         self._key_disk = PathExecutor(str(self._key_path), "the cluster key cannot be read")
@@ -129,11 +131,10 @@ class Daemon:
     async def run(self) -> int:
         """Open everything, serve, and close everything. Returns the exit code."""
         loop = asyncio.get_running_loop()
-        for signal_number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(signal_number, self._on_stop)
         # SIGUSR2 announces a restart. If it arrives before this handler is set, it kills the process, and tasks still
         # keep running.
-        loop.add_signal_handler(signal.SIGUSR2, self._on_restart)
+        for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGUSR2):
+            loop.add_signal_handler(signal_number, self._on_stop, signal_number)
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup, sys.stderr.isatty())
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # The CLI blocked it until now.
         asyncio.get_running_loop().set_default_executor(prestarted_thread_pool())
@@ -146,16 +147,17 @@ class Daemon:
                 return 0
             return await self._serve(stack, state, keys)
 
-    def _on_stop(self) -> None:
-        """Handle SIGTERM or SIGINT. The first stops the daemon gracefully; a second stops waiting for tasks."""
-        self._stop_requested.set()
-        if self._was_signalled:
-            self._force_stop_requested.set()
-        self._was_signalled = True
+    def _on_stop(self, signal_number: int) -> None:
+        """Handle SIGTERM, SIGINT or SIGUSR2. The first stops the daemon gracefully; a second stops waiting for tasks.
 
-    def _on_restart(self) -> None:
-        """Handle SIGUSR2: stop the daemon for a restart, leaving its commands running."""
-        self._is_restarting = True
+        The first also decides whether this is a restart, which leaves commands running.
+        """
+        is_repeated_ctrl_c = signal_number == self._first_signal == signal.SIGINT
+        if self._first_signal is None:
+            self._first_signal = signal_number
+            self._signalled_at = time.monotonic()
+        elif not is_repeated_ctrl_c or time.monotonic() >= self._signalled_at + REPEATED_CTRL_C_S:
+            self._force_stop_requested.set()
         self._stop_requested.set()
 
     def _on_hangup(self, had_terminal: bool) -> None:
@@ -230,7 +232,6 @@ class Daemon:
             self._https.reload_disk.on_recovered = self._reload_requested.set
         components.service.reload = partial(self._reload_for_client, components, reporter)
         components.background.start(self._reload_on_request(components, reporter))
-        components.background.start(self._force_stop_on_request(components.shell))
         return await self._run_until_stopped(components, reporter)
 
     async def _open_resources(self, stack: AsyncExitStack, state: StateDirectory, keys: Keys) -> Resources | None:
@@ -306,9 +307,11 @@ class Daemon:
         runners = components.resources.runners
         shell.exited.add_done_callback(lambda _: self._stop_requested.set())
         await self._stop_requested.wait()
+        if runners is None and not shell.exited.done():
+            await wait_for_local_worker(shell, components.resources.socket, reporter, self._force_stop_requested)
         if not shell.exited.done():
             grace_s = self._config.worker.stop_grace_s
-            is_restarting = self._is_restarting
+            is_restarting = self._first_signal == signal.SIGUSR2
             worker = shell.node.worker
             longest_grace_s = grace_s if is_restarting or worker is None else worker.longest_stop_grace_s(grace_s)
             if not is_restarting:
@@ -319,6 +322,7 @@ class Daemon:
             shell.stop(grace_s, keeps_tasks=is_restarting)
             if runners is not None:
                 runners.stop_starting()
+            components.background.start(self._force_stop_on_request(shell))
             if not await wait_until_stopped(shell, runners, reporter, grace_s, longest_grace_s):
                 log("error", "some tasks did not stop in time")
                 return 1
@@ -328,7 +332,7 @@ class Daemon:
         return status
 
     async def _force_stop_on_request(self, shell: Shell) -> None:
-        """On a second Ctrl-C or SIGTERM, stop waiting for running tasks and their files."""
+        """On a second signal, stop waiting for running tasks and their files."""
         await self._force_stop_requested.wait()
         shell.post_event(ev.StopForced("its worker was told a second time to stop"))
 

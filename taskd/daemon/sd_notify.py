@@ -69,6 +69,7 @@ class SystemdReporter:
         self._worker = worker
         self._status = ""
         self._unhealthy_reason = ""
+        self._is_stopping = False
 
     async def run(self) -> None:
         """Tell systemd that the daemon is ready, then send status updates and watchdog pings until cancelled.
@@ -86,6 +87,8 @@ class SystemdReporter:
     async def _report_status_periodically(self) -> None:
         while True:
             await asyncio.sleep(STATUS_S if self._service.ready().ready else LEADERLESS_STATUS_S)
+            if self._is_stopping:  # `stopping` reports the progress.
+                return
             self._report_status()
 
     async def _ping_watchdog(self, interval_s: float) -> None:
@@ -109,11 +112,12 @@ class SystemdReporter:
     def reloaded(self) -> None:
         self._notifier.ready(self._refresh_status())
 
-    def stopping(self, within_s: float) -> None:
+    def stopping(self, within_s: float, progress: str = "") -> None:
         """Report that the daemon is stopping, and extend the service manager's stop timeout to `within_s`."""
-        running = self._worker.running_count if self._worker is not None else 0
-        text = f"stopping: {_pluralize(running)} to finish" if running else "stopping"
-        self._notifier.stopping(text, within_s)
+        self._is_stopping = True
+        if not progress and self._worker is not None and self._worker.running_count:
+            progress = f"{_pluralize(self._worker.running_count)} to finish"
+        self._notifier.stopping(f"stopping: {progress}" if progress else "stopping", within_s)
 
     def _report_status(self) -> None:
         previous = self._status

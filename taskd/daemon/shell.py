@@ -28,6 +28,7 @@ from taskd.scheduler.stats import Histogram
 from taskd.store.base import Deposed, Store, StoreUnavailable
 from taskd.transport.connection import monotonic as monotonic  # noqa: PLC0414  # The clock of the whole daemon.
 from taskd.transport.mesh import Mesh
+from taskd.util.formats.limits import STOP_CALL_WAIT_S
 from taskd.util.formats.problem import Problem
 from taskd.util.system import failpoints
 from taskd.worker.journal.journal import Journal
@@ -194,7 +195,7 @@ class Shell:
     def stop(self, grace_s: float, *, keeps_tasks: bool) -> None:
         """Stop gracefully, then set `exited`. `keeps_tasks` means that the daemon is about to restart."""
         self.is_stopping = True
-        self.post_event(ev.StopRequested(grace_s, keeps_tasks))
+        self.post_event(ev.StopRequested(grace_s, keeps_tasks, STOP_CALL_WAIT_S))
 
     async def call(self, make_event: Callable[[int], ev.Event]) -> NodeCallResult:
         """Post the event that `make_event` builds from a call ID, and wait for the node's Reply.

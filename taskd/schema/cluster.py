@@ -366,10 +366,11 @@ class ApiIndex(ResponseBody, frozen=True):
     tasks: str
 
 
-class Ready(ResponseBody, frozen=True):
+class Ready(ResponseBody, frozen=True, omit_defaults=True):
     """Whether this node can serve requests: it is not shutting down, and it either is the leader or has a leader that
-    is responding and accepting tasks.
+    is responding and accepting tasks. `is_stopping` is present only while the node shuts down or restarts.
     """
 
     ready: bool
     reason: str
+    is_stopping: bool = False

@@ -559,7 +559,7 @@ class ClusterViews:
     def ready(self) -> Ready:
         """Whether this node has a leader, which can be itself, and has not lost its database."""
         if self._shell.is_stopping or self._shell.exited.done():
-            return Ready(False, "this daemon is stopping")
+            return Ready(False, "this daemon is stopping", is_stopping=True)
         if self._shell.leader is None:
             return Ready(False, self.no_leader_reason())
         if self._shell.is_store_removed:

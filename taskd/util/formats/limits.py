@@ -32,6 +32,9 @@ KEPT_PER_WORKER_MAX = 10_000  # A worker keeps this many directories of finished
 # -- Handlers ----------------------------------------------------------------------------------------------------------
 
 BUILT_IN_TYPES = ("command", "http", "notify", "python")  # Handlers and services cannot have these types.
+# A planned stop waits this long for service, HTTP and handler calls, or `stop_grace_s` if that is longer.
+STOP_CALL_WAIT_S = 600.0
+UNAWAITED_TYPES = ("command", "notify", "python")  # It does not wait that long for these. They may run for days.
 HANDLER_ENTRY_POINTS = "taskd.handlers"  # the entry point group through which installed packages provide handlers
 ARCHITECTURE_PATTERN = "[a-z0-9_]{1,20}"  # as `uname -m` prints it
 

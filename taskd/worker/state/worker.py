@@ -41,6 +41,7 @@ from taskd.core.tasks.size_limits import sanitize_attempt_ended, sanitize_attemp
 from taskd.core.tasks.spec import WORKER_RESTARTED, ErrorInfo, Outcome, Report, TaskSpec, decode_spec, encode
 from taskd.protocol import messages as msg
 from taskd.protocol.messages import EMPTY_OFFER, IDLE_S_MAX
+from taskd.util.formats.limits import UNAWAITED_TYPES
 from taskd.worker.state.failing_groups import FailingGroups
 from taskd.worker.state.idle_time import IDLE_CHECK_S, update_idle_times
 from taskd.worker.state.launched_attempt import LaunchedAttempt
@@ -261,7 +262,7 @@ class Worker:
         if self._keeps_tasks:
             return replace(self.offer, slots=0, unavailable_reason="restarting", unavailable_code="restart")
         if self.is_stopping:
-            return replace(EMPTY_OFFER, excused_until_utc=self.offer.excused_until_utc)
+            return replace(EMPTY_OFFER, unavailable_reason="stopping", excused_until_utc=self.offer.excused_until_utc)
         return self.offer
 
     def _is_from_leader(self, sender: int, term: msg.Term) -> bool:
@@ -526,7 +527,7 @@ class Worker:
             self._effects.append(Send(self.leader, self._usage))
 
     def on_stop_requested(self, event: ev.StopRequested, now: float) -> None:
-        """Requeue waiting attempts, stop commands, and let calls finish within the grace period.
+        """Requeue waiting attempts, stop commands, and give the other attempts time to finish.
 
         The worker has stopped once the last outcome is acknowledged or the stop times out. A restart leaves commands
         running and does not wait for acknowledgments.
@@ -540,16 +541,19 @@ class Worker:
             self._effects.append(Send(self.leader, msg.Offering(self._effective_offer)))
         for key in list(self._run_queue):
             self._requeue(key, now)
-        call_count = 0
+        interrupt_at = now + event.grace_s
+        interrupt_calls_at = max(interrupt_at, now + event.call_wait_s)
         for key, running in self._running.items():
-            if running.spec.type != "command":
-                call_count += 1
-                self._attempt_deadlines.set(("stop", key), now + event.grace_s)
+            if running.spec.type not in UNAWAITED_TYPES:
+                self._attempt_deadlines.set(("stop", key), interrupt_calls_at)
+            elif running.spec.type != "command":
+                self._attempt_deadlines.set(("stop", key), interrupt_at)
             elif not event.keeps_tasks:
                 self._preempt(key, now, running.stop_grace_s(event.grace_s))
-        if call_count:
-            self._log("info", "waiting for running calls", calls=call_count, seconds=event.grace_s)
-        self._timers.set("stop", now + event.grace_s + (RESTART_TIMEOUT_S if event.keeps_tasks else STOP_ACK_TIMEOUT_S))
+        if not event.keeps_tasks:
+            self._timers.set("stop", interrupt_at + STOP_ACK_TIMEOUT_S)
+        else:
+            self._timers.set("stop", (interrupt_calls_at if self.open_call_count else interrupt_at) + RESTART_TIMEOUT_S)
 
     def longest_stop_grace_s(self, grace_s: float) -> float:
         """Return the longest delay until SIGKILL if the worker were stopped now with this grace period."""
@@ -561,9 +565,12 @@ class Worker:
             return
         self._forced_stop_reason = self._forced_stop_reason or event.reason
         for key, running in self._running.items():
-            if not self._survives_restart(running):
+            is_spared = event.spares_calls and running.spec.type not in UNAWAITED_TYPES
+            if not is_spared and not self._survives_restart(running):
                 self._attempt_deadlines.clear(("stop", key))
                 self._preempt(key, now, INTERRUPT_GRACE_S)
+        if self._keeps_tasks and not event.spares_calls and (timeout_at := self._timers.get("stop")) is not None:
+            self._timers.set("stop", min(timeout_at, now + RESTART_TIMEOUT_S))
 
     def _survives_restart(self, running: LaunchedAttempt) -> bool:
         return self._keeps_tasks and running.spec.type == "command"
@@ -597,6 +604,11 @@ class Worker:
     @property
     def running_count(self) -> int:
         return len(self._running)
+
+    @property
+    def open_call_count(self) -> int:
+        """The number of running service, HTTP and handler calls."""
+        return sum(running.spec.type not in UNAWAITED_TYPES for running in self._running.values())
 
     @property
     def waiting_count(self) -> int:

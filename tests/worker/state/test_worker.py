@@ -634,7 +634,7 @@ def test_stop_overrides_restart_in_progress(driver: WorkerDriver) -> None:
 
 def test_idle_worker_stops_immediately(driver: WorkerDriver) -> None:
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
-    assert driver.settle() == [fx.Send(1, msg.Offering(EMPTY_OFFER))]
+    assert driver.settle() == [fx.Send(1, msg.Offering(replace(EMPTY_OFFER, unavailable_reason="stopping")))]
     assert driver.worker.has_stopped
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     assert driver.settle() == []
@@ -678,6 +678,47 @@ def test_worker_shutdown_lets_http_and_python_calls_finish_within_grace_period(t
     assert select(fx.Kill, driver.settle()) == [fx.Kill(endless)]
     assert not driver.worker.has_stopped
     assert finished(driver.progress(ended={endless: Outcome.SIGNAL}, now=NOW + 33.0)) == {endless: Outcome.PREEMPTED}
+
+
+@pytest.mark.parametrize("keeps_tasks", [False, True], ids=["stop", "restart"])
+@pytest.mark.parametrize(("grace_s", "wait_s"), [(10.0, 600.0), (900.0, 900.0)])
+def test_worker_shutdown_waits_longer_for_calls_than_for_executor_functions(
+    keeps_tasks: bool, grace_s: float, wait_s: float
+) -> None:
+    types = ("python", "http", "pay")
+    driver = WorkerDriver(msg.Offer(3, {"cpus": to_milli_units(3)}, {}, types))
+    function, *calls = keys = driver.keys(3)
+    for key, type in zip(keys, types, strict=True):
+        driver.run(key, type=type)
+    driver.worker.on_stop_requested(ev.StopRequested(grace_s, keeps_tasks, call_wait_s=600.0), NOW)
+    interrupted_after_s = {}
+    for seconds in range(int(wait_s) + 1):
+        assert not driver.worker.has_stopped
+        driver.worker.on_ticked(ev.Ticked(), NOW + seconds)
+        interrupted_after_s |= {it.key: seconds for it in driver.settle(NOW + seconds) if isinstance(it, fx.Terminate)}
+    assert interrupted_after_s == {function: grace_s, **dict.fromkeys(calls, wait_s)}
+
+
+def test_machine_shutdown_aborts_uploads_but_waits_for_calls() -> None:
+    driver = WorkerDriver(msg.Offer(2, {"cpus": to_milli_units(2)}, {}, ("command", "http")))
+    command, call = driver.keys(2)
+    driver.run(command)
+    driver.run(call, type="http")
+    driver.worker.on_stop_requested(ev.StopRequested(10.0, call_wait_s=600.0), NOW)
+    driver.settle()
+    driver.worker.on_stop_forced(ev.StopForced("the machine was shut down", spares_calls=True), NOW)
+    driver.worker.on_ticked(ev.Ticked(), NOW + 599.0)
+    effects = driver.settle()
+    assert select(fx.Terminate, effects) == select(fx.Kill, effects) == []
+    assert select(fx.AbortDelivery, effects) == [fx.AbortDelivery(command, "the machine was shut down")]
+
+
+def test_forced_restart_does_not_wait_for_call_that_cannot_be_killed(driver: WorkerDriver) -> None:
+    driver.run(*driver.keys(), type="http")
+    driver.worker.on_stop_requested(ev.StopRequested(10.0, keeps_tasks=True, call_wait_s=600.0), NOW)
+    driver.worker.on_stop_forced(ev.StopForced("a second signal"), NOW)
+    driver.worker.on_ticked(ev.Ticked(), NOW + RESTART_TIMEOUT_S)
+    assert driver.worker.has_stopped
 
 
 def test_forced_worker_shutdown_skips_grace_period() -> None:
