@@ -8,7 +8,7 @@ from pathlib import Path
 from taskd import version
 from taskd.errors import ConfigError
 from taskd.install.steps import InstallSteps, StepFailed, is_active, run_program
-from taskd.install.unit_files import ROLES, system_unit, user_unit
+from taskd.install.unit_files import ROLES, STOP_ORDER, system_unit, user_unit
 from taskd.util.system import paths
 
 
@@ -39,13 +39,16 @@ class ServiceDaemons:
             startup_files: The files that require a restart when they change. An earlier command may have changed them.
             has_changed: Whether this command changed one of them.
         """
-        for role in ROLES:  # Sequentially: if restarted together, the worker would be down until the scheduler is back.
+        # Sequentially: if restarted together, the worker would be down until the scheduler is back. A running worker
+        # goes first, because its open calls need a scheduler of its own version.
+        for role in STOP_ORDER if self.is_running("worker") and self.is_running("scheduler") else ROLES:
             is_running = self.is_running(role)
             if role not in roles and not is_running:
                 continue
             is_outdated = has_changed or (is_running and self._is_older_than(role, startup_files))
             try:
-                steps.run("systemctl", *self._scope, "restart" if is_outdated else "start", self._unit(role))
+                run = steps.run_worker_stop if role == "worker" and is_running else steps.run
+                run("systemctl", *self._scope, "restart" if is_outdated else "start", self._unit(role))
             except StepFailed as error:
                 reason = self._last_log_line(role) or error.message
                 raise StepFailed(f"the {role} failed to start: {reason}", advice=self.log_command(role)) from None

@@ -3,13 +3,17 @@
 import os
 import shutil
 import subprocess
+import threading
+import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from taskd.errors import ConfigError, TaskdError
 from taskd.util.system.file_status import path_exists, path_is_dir, path_is_symlink
 
 COMMAND_TIMEOUT_S = 150.0  # `systemctl start` waits until the daemon is ready, 90 s at most.
+PROGRESS_INTERVAL_S = 10.0
 _BOOTED = Path("/run/systemd/system")  # The path that sd_booted(3) checks.
 
 
@@ -97,12 +101,35 @@ class InstallSteps:
         """Report a command as an installation step, and run it unless this is a dry run. Raises StepFailed."""
         self.report("run", " ".join(command))
         if not self.is_dry_run:
-            process = run_program(*command)
-            if process.returncode != 0:
-                raise StepFailed(f"`{' '.join(command)}` failed: {(process.stderr or process.stdout).strip()}")
+            _check_exit(run_program(*command))
+
+    def run_worker_stop(self, *command: str) -> None:
+        """Like `run`, for a systemctl command that may stop a worker. systemd limits how long that takes."""
+        self.report("run", " ".join(command))
+        if self.is_dry_run:
+            return
+        is_done = threading.Event()
+
+        def report_progress() -> None:
+            started_at = time.monotonic()
+            while not is_done.wait(PROGRESS_INTERVAL_S):
+                waited_s = time.monotonic() - started_at
+                self._log(f"{'wait':8} for the worker's open calls and uploads to finish: {waited_s:.0f} s so far")
+
+        with ThreadPoolExecutor(1) as thread:
+            thread.submit(report_progress)
+            try:
+                _check_exit(run_program(*command, timeout_s=None))
+            finally:
+                is_done.set()
 
     def _path(self, name: str) -> Path:
         return self.root / name.lstrip("/")
+
+
+def _check_exit(process: subprocess.CompletedProcess[str]) -> None:
+    if process.returncode != 0:
+        raise StepFailed(f"`{' '.join(process.args)}` failed: {(process.stderr or process.stdout).strip()}")
 
 
 def _remove_directory(path: Path) -> None:
@@ -127,14 +154,14 @@ def _make_writable(directory_root: Path) -> None:
                 path.chmod(0o700)
 
 
-def run_program(*command: str) -> subprocess.CompletedProcess[str]:
+def run_program(*command: str, timeout_s: float | None = COMMAND_TIMEOUT_S) -> subprocess.CompletedProcess[str]:
     """Run a command. Raises StepFailed if it cannot start or times out."""
     try:
-        return subprocess.run(command, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False)
+        return subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False)
     except FileNotFoundError:
         raise StepFailed(f"{command[0]} not found on this machine: taskd's service needs systemd") from None
     except subprocess.TimeoutExpired:
-        raise StepFailed(f"`{' '.join(command)}` did not finish within {COMMAND_TIMEOUT_S:.0f} s") from None
+        raise StepFailed(f"`{' '.join(command)}` did not finish within {timeout_s:.0f} s") from None
 
 
 def is_active(*systemctl_arguments: str) -> bool:

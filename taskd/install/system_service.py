@@ -416,7 +416,7 @@ class SystemService:
 
     def _disable(self, *units: str) -> None:
         root = [f"--root={self._steps.root}"] if self._steps.is_image else ["--now"]
-        self._steps.run("systemctl", *root, "disable", "--quiet", *units)
+        self._steps.run_worker_stop("systemctl", *root, "disable", "--quiet", *units)
 
     def _is_active(self, role: str) -> bool:
         return not self._steps.is_image and self.daemons.is_running(role)

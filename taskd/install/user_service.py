@@ -135,7 +135,7 @@ class UserService:
             steps.report("keep", "nothing: this user has no service. For the system service, use sudo")
         else:
             units = [_unit(role) for role in STOP_ORDER if role in roles]
-            steps.run("systemctl", "--user", "disable", "--now", "--quiet", *units)
+            steps.run_worker_stop("systemctl", "--user", "disable", "--now", "--quiet", *units)
         if others:
             return
         steps.remove(f"{self._worker_drop_ins}/{ORDER_FILE}")

@@ -35,6 +35,7 @@ def add(hosts: tuple[str, ...], roles: tuple[Role, ...], join: tuple[str, ...], 
 Example, in the checkout of the new version:
   uv tool install --reinstall . && taskd node upgrade
 
+The workers start no new tasks until their open calls have finished, which takes at most ten minutes by default.
 Running commands continue. If a machine is switched off, repeat the upgrade later.""",
 )
 def upgrade() -> None:

@@ -25,6 +25,7 @@ _CHECK_DIRECTORY_OWNER = """
 mkdir -m 700 "$directory" 2>/dev/null
 if [ -L "$directory" ] || [ ! -O "$directory" ]; then echo "$directory belongs to another user" >&2; exit 1; fi
 """
+_UNORDERED = "--job-mode=ignore-dependencies"
 _SESSION_PREFIX = 'export XDG_RUNTIME_DIR="${XDG_RUNTIME_DIR:-/run/user/$(id -u)}"; '
 
 
@@ -183,6 +184,21 @@ class ManagedMachine:
     def systemctl(self, verb: str, roles: Sequence[str]) -> None:
         if roles:
             self.run(shlex.join(["systemctl", f"--{self.scope}", verb, *map(self._unit, roles)]))
+
+    def restart_worker(self, wait_s: float, *, interrupts_calls: bool) -> None:
+        """Restart the worker, and wait for that for at most `wait_s`. A slower restart continues."""
+        systemctl = f"systemctl --{self.scope}"
+        unit = shlex.quote(self._unit("worker"))
+        main_pid = f"$({systemctl} show --value --property=MainPID {unit})"
+        script = [f"old={main_pid}", f"{systemctl} restart --no-block {unit} || exit"]
+        if interrupts_calls:  # The second signal must not reach the new process.
+            script.append(f'sleep 0.5; if [ "$old" != 0 ] && [ "$old" = "{main_pid}" ]; then kill -USR2 "$old"; fi')
+        script.append(f"timeout {wait_s:g} {systemctl} start {unit} || test $? = 124")
+        self.run("\n".join(script))
+
+    def start_scheduler(self) -> None:
+        """Start the scheduler, even if the worker is still stopping. systemd would otherwise wait for that."""
+        self.run(shlex.join(["systemctl", f"--{self.scope}", "start", _UNORDERED, self._unit("scheduler")]))
 
     def last_log_lines(self) -> str:
         """Return the last warnings that its daemons logged, if they can be read."""

@@ -1,6 +1,6 @@
 """`taskd node upgrade`: installs this version of taskd on all machines, and restarts their daemons together.
 
-The schedulers stop first and start last, so that no leader times out a restarting worker and reassigns its tasks.
+Calls cannot survive a restart, so the workers are drained of them first, while the schedulers still accept tasks.
 Commands keep running while their worker restarts.
 """
 
@@ -9,7 +9,8 @@ import shlex
 import time
 
 from taskd.errors import ConfigError
-from taskd.install.deploy.cluster import Node, connected_node, is_connected, wait_for_nodes
+from taskd.install.deploy.cluster import Node, connected_node, is_connected, list_nodes, wait_for_nodes
+from taskd.install.deploy.drain import DRAIN_REASON, drained, resume_workers, wait_for_calls
 from taskd.install.deploy.fleet import Fleet
 from taskd.install.deploy.inventory import read_inventory
 from taskd.install.deploy.machine import ManagedMachine
@@ -18,6 +19,9 @@ from taskd.install.deploy.shell import MachineFailed, Unreachable
 from taskd.version import VERSION
 
 REJOIN_TIMEOUT_S = 90.0
+# How long the stopped schedulers wait for the workers to restart. The whole outage must stay well below the 15 s for
+# which the PHP client retries.
+WORKER_RESTART_S_MAX = 5.0
 ABORT_MESSAGE = "no daemon was restarted. Fix this, and run the command again"
 
 
@@ -33,6 +37,8 @@ def upgrade_machines(fleet: Fleet) -> None:
         )
     program = Program()
     nodes = wait_for_nodes(local_machine, lambda _: True, timeout_s=0)
+    if any(node["drain_reason"] == DRAIN_REASON for node in nodes):  # An earlier upgrade was killed.
+        resume_workers(fleet)
     inventory = {destination: added.name for destination, added in read_inventory().items()}
     fleet.connect(inventory)
     _check_none_left_behind(fleet, inventory, nodes)
@@ -40,6 +46,7 @@ def upgrade_machines(fleet: Fleet) -> None:
     machines = [it for it in (local_machine, *fleet.machines) if not _is_current(it, program, nodes)]
     commands: dict[ManagedMachine, list[str]] = {}
     bundles: dict[ManagedMachine, str] = {}
+    graces_s: dict[ManagedMachine, float] = {}
 
     def check(machine: ManagedMachine) -> None:
         machine.check_installed()
@@ -50,6 +57,8 @@ def upgrade_machines(fleet: Fleet) -> None:
         """Copy the new version to a machine, and check that it accepts the machine's settings."""
         commands[machine] = machine.ensure_program(program)
         machine.run(shlex.join([*commands[machine], "config", "check"]))
+        settings = json.loads(machine.run(shlex.join([*commands[machine], "config", "show", "--json"])))
+        graces_s[machine] = settings["worker.stop_grace_s"]
 
     def abort_on_failure() -> None:
         """Abort the upgrade, before any restart, if an initially reachable machine has failed."""
@@ -61,11 +70,16 @@ def upgrade_machines(fleet: Fleet) -> None:
     abort_on_failure()
     if any("scheduler" in machine.roles for machine in machines):
         _back_up(fleet)
-    for step in (prepare, lambda machine: machine.install(commands[machine], machine.roles)):
-        fleet.run_on_each(step, machines)
+    fleet.run_on_each(prepare, machines)
+    abort_on_failure()
+    nodes = list_nodes(local_machine) if nodes else []  # Copying takes time. Without a leader, nothing can be drained.
+    workers = {it: node for it in machines if (node := connected_node(nodes, it.node_name, "worker")) is not None}
+    with drained(fleet, list(workers.values())):
+        overdue = wait_for_calls(fleet, {node["node_id"]: graces_s[it] for it, node in workers.items()})
+        fleet.run_on_each(lambda machine: machine.install(commands[machine], machine.roles), machines)
         abort_on_failure()
-    _restart_together(fleet, machines)
-    _wait_until_rejoined(fleet, machines)
+        _restart_together(fleet, machines, [it for it, node in workers.items() if node["node_id"] in overdue])
+        _wait_until_rejoined(fleet, machines)
 
 
 def _check_none_left_behind(fleet: Fleet, inventory: dict[str, str], nodes: list[Node]) -> None:
@@ -123,18 +137,22 @@ def _back_up(fleet: Fleet) -> None:
     fleet.console.info(f"the backup is in {path}")
 
 
-def _restart_together(fleet: Fleet, machines: list[ManagedMachine]) -> None:
-    """Restart all daemons on the new version.
+def _restart_together(fleet: Fleet, machines: list[ManagedMachine], overdue: list[ManagedMachine]) -> None:
+    """Restart all daemons on the new version, and interrupt the calls that are still open on the `overdue` machines.
 
     The schedulers stop first and start last, so that no leader times out a restarting worker and reassigns its tasks.
+    They do not wait for a slow worker, because no tasks can be submitted meanwhile.
     """
     schedulers = [machine for machine in machines if "scheduler" in machine.roles]
     workers = [machine for machine in machines if "worker" in machine.roles]
+    for machine in overdue:
+        fleet.console.warn(f"{machine.label}: the calls that are still open are interrupted, and will run again")
     try:
         fleet.run_on_each(lambda machine: machine.systemctl("stop", ["scheduler"]), schedulers)
-        fleet.run_on_each(lambda machine: machine.systemctl("restart", ["worker"]), workers)
+        fleet.run_on_each(lambda it: it.restart_worker(WORKER_RESTART_S_MAX, interrupts_calls=it in overdue), workers)
     finally:  # Even after Ctrl-C, or the cluster would be left without a leader.
-        fleet.run_on_each(lambda machine: machine.systemctl("start", ["scheduler"]), schedulers)
+        fleet.run_on_each(ManagedMachine.start_scheduler, schedulers)
+    fleet.run_on_each(lambda machine: machine.systemctl("start", ["worker"]), workers)  # Waits for a slow restart.
 
 
 def _wait_until_rejoined(fleet: Fleet, machines: list[ManagedMachine]) -> None:
