@@ -115,7 +115,7 @@ class ApiResponse(Struct, frozen=True):
 class HandlerDefaults(Struct, frozen=True):
     """A handler's defaults for tasks that do not set their own values."""
 
-    retries: int = 0
+    retries: int | None = 0  # None: the task inherits those of the instance that runs it.
     timeout_s: float = 0.0  # 0: none
     queue: str = "default"
     backoff: Backoff | None = None

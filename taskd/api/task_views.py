@@ -16,6 +16,7 @@ from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import ArrayTaskBuilder, array_task_index, is_array_task, short_id
 from taskd.core.tasks.checkpoints import earlier_run_s, latest_result_files, origin_line, resume_state
+from taskd.core.tasks.retry import allowed_retries
 from taskd.core.tasks.spec import (
     MILLI_PER_UNIT,
     NO_ATTEMPT,
@@ -215,7 +216,7 @@ def task_detail(row: TaskRow, service: Service, caller: Caller) -> TaskDetail:
     is_waiting = row.state in _DELAYED_STATES
     return TaskDetail(
         **_task_view_fields(row, spec, record, service),
-        **_spec_fields(spec),
+        **_spec_fields(spec, record),
         due=record.due_utc if is_waiting and record.due_utc else None,
         signal=report.signal,
         error=_error_view(report.error),
@@ -279,7 +280,7 @@ def dry_run_detail(task: NewTask, service: Service) -> TaskDetail:
     )
     view_fields = _task_view_fields(row, spec, Record([], due_utc=spec.not_before_utc), service)
     view_fields["id"] = ""
-    return TaskDetail(**view_fields, **_spec_fields(spec), due=spec.not_before_utc or None)
+    return TaskDetail(**view_fields, **_spec_fields(spec, Record([])), due=spec.not_before_utc or None)
 
 
 def _project_view(project: ProjectSpec) -> ProjectRequest:
@@ -288,7 +289,7 @@ def _project_view(project: ProjectSpec) -> ProjectRequest:
     return ProjectRequest(**fields)
 
 
-def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
+def _spec_fields(spec: TaskSpec, record: Record) -> dict[str, Any]:
     """Return the TaskDetail fields that echo the submission, as keyword arguments."""
     backoff = spec.backoff
     http = spec.http
@@ -312,7 +313,8 @@ def _spec_fields(spec: TaskSpec) -> dict[str, Any]:
         "deadline": spec.deadline_utc or None,
         "timeout": spec.timeout_s,
         "grace": spec.grace_s,
-        "retries": spec.retries,
+        "retries": allowed_retries(spec, record),
+        "inherits_retries": spec.inherits_retries,
         "backoff": BackoffRequest(backoff.initial_s, backoff.factor, backoff.max_s, backoff.jitter),
         "on_lost": spec.on_lost,
         "after": [text for condition in spec.after for text in format_condition(condition)],

@@ -216,7 +216,7 @@ def _machine_lines(machines: list[_Machine], width: int, rows: int) -> list[str]
         return ["no machine runs tasks"]
     if len(nodes) < rows:
         return _machine_table(machines, max(name_chars, len("MACHINE")), width)
-    digits = max(len(str(node.running)) for node in nodes)
+    digits = max(len(str(node.running + node.calls)) for node in nodes)
     machine_chars = name_chars + digits + BAR_CHARS + 4
     columns = max(1, (min(width, SCREEN_CHARS_MAX) + GAP_CHARS) // (machine_chars + GAP_CHARS))
     head = [_render_line([("MACHINES AND THEIR RUNNING TASKS", "bright_black")], width)] if rows > 2 else []
@@ -251,7 +251,7 @@ def _machine_table(machines: list[_Machine], name_chars: int, width: int) -> lis
         )
     ]
     for node, roles in machines:
-        running = "-" if roles == "scheduler" else f"{node.running:,}"
+        running = "-" if roles == "scheduler" else f"{node.running + node.calls:,}"
         load = f"{_percent_text(node.used.get('cpus')):>4}  {_percent_text(node.used.get('memory')):>6}"
         parts: list[StyledText] = [
             (f"{_fit_cell(node.name, name_chars)}  {_fit_cell(roles, role_chars)}{running:>7}  {load}", None)
@@ -285,7 +285,7 @@ def _node_notes(node: LiveNode) -> list[StyledText]:
 
 def _compact_machine(node: LiveNode, name_chars: int, digits: int) -> Iterable[StyledText]:
     """Render a machine compactly: its name, running task count, and its first note or else a bar of its slots."""
-    yield f"{_fit_cell(node.name, name_chars)}  {node.running:>{digits}}  ", None
+    yield f"{_fit_cell(node.name, name_chars)}  {node.running + node.calls:>{digits}}  ", None
     yield from _node_notes(node)[:1] or _bar(node.running, node.slots, min(node.slots, BAR_CHARS), "■□")
 
 

@@ -21,17 +21,17 @@ def find_handler(type: str, registry: WorkerRegistry) -> tuple[HandlerDefaults, 
     """Return the defaults for tasks of a handler type, and a function that validates their params.
 
     If workers declare the handler differently, the most generous defaults apply. The check is None if no worker
-    declares the handler, or if its schemas are too many or too large. A type that only services provide uses the
-    retries from its latest declaration; the worker enforces a service's timeout.
+    declares the handler, or if its schemas are too many or too large. A service's timeout and retries come from the
+    instance that runs the attempt, and so do the retries of a type that nobody declares yet.
     """
     declarations = _declarations(type, registry)
+    has_service = any(type in worker.services for worker in registry)
     if not declarations:
-        service = registry.latest_declaration(type)
-        return HandlerDefaults(is_declared=False) if service is None else HandlerDefaults(retries=service.retries), None
+        return HandlerDefaults(retries=None, is_declared=has_service), None
     timeouts_s = [handler.timeout_s for handler in declarations]
     backoff = next((handler.backoff for handler in declarations if handler.backoff is not None), None)
     defaults = HandlerDefaults(
-        retries=max(handler.retries for handler in declarations),
+        retries=None if has_service else max(handler.retries for handler in declarations),
         timeout_s=max(timeouts_s) if all(timeouts_s) else 0.0,  # 0 means no timeout.
         queue=next((handler.queue for handler in declarations if handler.queue), "default"),
         backoff=None if backoff is None else Backoff(*astuple(backoff)),

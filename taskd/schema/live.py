@@ -11,7 +11,7 @@ from taskd.schema.problems import ProblemView
 class LiveNode(ResponseBody, frozen=True):
     """A machine with a worker. `running`: slots in use. `note`: why the worker is unavailable, if it is. `used`:
     measured utilization of its cpus, memory and gpus, from 0 to 1. `owners`: slots in use per owner. `gpus_outside`:
-    GPUs in use outside taskd.
+    GPUs in use outside taskd. `calls`: open calls that take no slot, because their service has `max_concurrent`.
     """
 
     node_id: int
@@ -23,6 +23,7 @@ class LiveNode(ResponseBody, frozen=True):
     used: dict[str, float] = field(default_factory=dict)
     owners: dict[str, int] = field(default_factory=dict)
     gpus_outside: list[str] = field(default_factory=list)
+    calls: int = 0
 
 
 class LiveOwner(ResponseBody, frozen=True):

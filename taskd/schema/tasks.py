@@ -167,7 +167,7 @@ class Submission(RequestBody, frozen=True):
     # 0: no timeout. If omitted: the handler's timeout, ten minutes for an HTTP call, and otherwise none.
     timeout: Duration | msgspec.UnsetType = msgspec.UNSET
     grace: Duration | None = None  # by default 5 s, and a minute with `resume`
-    # If omitted, the handler's `retries` applies, or 0.
+    # If omitted, the `retries` of the handler, or of the service instance that runs the attempt, apply; otherwise 0.
     retries: Annotated[int, Meta(ge=0, le=RETRIES_MAX)] | msgspec.UnsetType = msgspec.UNSET
     backoff: BackoffRequest = BackoffRequest()  # If omitted, the handler's `backoff` applies.
     on_lost: Literal["retry", "fail"] | msgspec.UnsetType = msgspec.UNSET  # "retry" by default
@@ -501,6 +501,8 @@ class TaskDetail(TaskView, frozen=True):
     timeout: float = 0.0
     grace: float = 0.0
     retries: int = 0
+    # The instance that runs an attempt sets `retries`. Until an attempt has a result, they are shown as 0.
+    inherits_retries: bool = False
     backoff: Annotated[dict[str, Any], shaped_like(BackoffRequest)] | None = None
     on_lost: str = "retry"
     due: float | None = None  # time of the next attempt, or when the task may start

@@ -30,7 +30,7 @@ class ServiceLab(Lab):
 
     def __init__(self, workers: int, slots: int = 2) -> None:
         self.status: dict[int, int] = {}  # by node ID; 200 by default
-        self.retry_after_s: float | None = None
+        self.retry_after_s = 0.0
         super().__init__(workers, slots=slots)
 
     def _launch(self, node_id: int, host: Host, launch_request: fx.LaunchRequest) -> None:
@@ -40,7 +40,7 @@ class ServiceLab(Lab):
         self.started.append((node_id, launch_request))
         status = int(launch_request.spec.name) if launch_request.spec.name else self.status.get(node_id, 200)
         outcome = {200: Outcome.OK, 503: Outcome.UNAVAILABLE}.get(status, Outcome.EXCEPTION)
-        report = encode(Report(is_unavailable=status in (502, 503), retry_after_s=self.retry_after_s))
+        report = encode(Report(is_unavailable=status in (502, 503), backoff_s_min=self.retry_after_s))
         self.post(node_id, ev.Progressed([], [AttemptEnded(launch_request.key, outcome, self.utc, self.utc, report)]))
 
     def call(self, count: int = 1, **options: object) -> list[bytes]:

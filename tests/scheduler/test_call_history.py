@@ -6,6 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from taskd.core.tasks.scheduling_class import SchedulingClass
 from taskd.core.tasks.spec import RUNNING, Outcome, Record, TaskSpec
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptEnded, AttemptKey, Offer, ServiceInfo, Term
@@ -23,7 +24,7 @@ class CallRecorder:
         registry = WorkerRegistry()
         self.worker = registry.get_or_add(11)
         self.offer(SHOP)
-        self.history = CallHistory(registry)
+        self.history = CallHistory()
 
     def offer(self, *services: ServiceInfo) -> None:
         self.worker.set_offer(Offer(4, {}, {}, (), services=services))
@@ -75,6 +76,9 @@ def test_preempted_attempt_is_not_counted() -> None:
 
 def test_call_finishing_after_service_deregisters_is_still_attributed_to_it() -> None:
     recorder = CallRecorder()
+    call = Task(bytes(16), TaskSpec("mail"), b"", RUNNING, Record([]))
+    call.scheduling_class = SchedulingClass(call.spec)
+    recorder.worker.assign(call)
     recorder.offer()
     recorder.record(0.0)
     assert (recorder.count((11, "shop"), 0.0), recorder.count((11, ""), 0.0)) == (1, 0)

@@ -795,7 +795,7 @@ class InvariantChecker:
             raise Violation("33", f"{host.name} keeps {len(returned)} rejections of {short(row.id)}")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
-            if failures <= spec_of(row.spec).retries:
+            if failures <= self.sim.services.allowed_retries(spec_of(row.spec), record.attempts[-1]):
                 raise Violation("33", f"{host.name} fails {short(row.id)}, which has retries left")
 
     def _check_outcome(self, host: Host, ended: AttemptEnded) -> None:
@@ -831,8 +831,12 @@ class InvariantChecker:
         if len(specs) > 1 and any(it.exclusive for it in specs):
             raise Violation("18", f"{host.name} runs another attempt alongside an exclusive one")
         cpus = sum(it.resources.get("cpus", 0) for it in specs)
-        if len(specs) > offer.slots or cpus > offer.capacity["cpus"]:
-            raise Violation("18", f"{host.name} runs {len(specs)} attempts on {offer.slots} slots, with {cpus} cpus")
+        slotless_types = {type for service in offer.services if service.max_concurrent for type in service.types}
+        slots = sum(it.type not in slotless_types for it in specs)
+        if slots > offer.slots and spec.type not in slotless_types:
+            raise Violation("18", f"{host.name} runs {slots} attempts on {offer.slots} slots")
+        if cpus > offer.capacity["cpus"] and (spec.type not in slotless_types or "cpus" in spec.resources):
+            raise Violation("18", f"{host.name} runs attempts that need more CPUs than it has")
         if sum(it.resources.get("memory", 0) for it in specs) > offer.capacity.get("memory", 0):
             raise Violation("18", f"{host.name} runs attempts that need more memory than it has")
         shares = Counter[str]()

@@ -93,7 +93,7 @@ class Tenants:
         if not any(spec_of(row.spec).limits or spec_of(row.spec).queue != "default" for row in dispatched):
             return
         # Count the attempts that remain active. Together with the new ones, they must be within each limit.
-        counts, waiting, shop_calls = Counter[LimitKey](), Counter[int](), Counter[int]()
+        counts, waiting = Counter[LimitKey](), Counter[int]()
         for row in host.database.rows.values():
             if row.id in commit.purged:  # A merge showed that it finished long ago.
                 continue
@@ -102,9 +102,7 @@ class Tenants:
             if attempt is not None and active_attempt is not None and token_of(attempt) == token_of(active_attempt):
                 counts.update(_limit_keys(row))
                 is_uploading = key_of(row, attempt) in self.deliveries
-                shop_calls[attempt.worker] += row.type in SHOP.types
-                is_throttled = row.type in SHOP.types and shop_calls[attempt.worker] > SHOP.max_concurrent
-                if row.type != NOTIFY and not is_uploading and not is_throttled:  # These take no slot.
+                if row.type not in (NOTIFY, *SHOP.types) and not is_uploading:  # These take no slot.
                     waiting[attempt.worker] += 1
         for row in dispatched:
             spec = spec_of(row.spec)

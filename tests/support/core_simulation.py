@@ -476,10 +476,10 @@ class CoreSimulation:
         self.request(lambda call: ev.Submitted(call, tasks))
         return ids
 
-    def submit_array(self, count: int, max_concurrent: int = 0, **options: object) -> bytes:
-        """Submit an array of commands indexed from 1, and return its ID."""
+    def submit_array(self, count: int, max_concurrent: int = 0, type: str = "command", **options: object) -> bytes:
+        """Submit an array indexed from 1, and return its ID."""
         array = ArraySpec(((1, count),), max_concurrent)
-        spec = TaskSpec("command", argv=("true",), submitted_s=self.utc, array=array, **options)  # type: ignore[arg-type]
+        spec = TaskSpec(type, argv=("true",), submitted_s=self.utc, array=array, **options)  # type: ignore[arg-type]
         self._ids += 1 << 80  # The first bytes of an ID are its timestamp.
         task = ev.NewTask(self.fresh_id()[:6] + b"\x80" + bytes(9), spec, encode(spec))
         self._ids += 1 << 80

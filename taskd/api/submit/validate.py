@@ -141,7 +141,7 @@ async def build_new_tasks(
     validator = SubmissionValidator(is_batch(request.body), request, service, task_id_for_index)
     tasks = await service.time_slicer.map(validator.new_task, split_list(request.body))
     if validator.has_undeclared_type and await service.cluster.wait_for_offers():
-        # Just after a failover, the tasks would otherwise miss the retries that their service declares.
+        # Just after a failover, the tasks would otherwise miss their handler's defaults and params check.
         validator = SubmissionValidator(is_batch(request.body), request, service, task_id_for_index)
         tasks = await service.time_slicer.map(validator.new_task, split_list(request.body))
     check_fits_one_commit(tasks)
@@ -335,7 +335,8 @@ def _validated_spec(task: Submission, owner: str, origin: Role, now_utc: float, 
         timeout_s=timeout_s,
         disables_timeout=task.timeout is not _UNSET and not timeout_s,
         grace_s=_GRACE_S if has_default_grace else _grace_s(task),
-        retries=defaults.retries if task.retries is _UNSET else task.retries,
+        retries=(defaults.retries or 0) if task.retries is _UNSET else task.retries,
+        inherits_retries=task.retries is _UNSET and defaults.retries is None,
         backoff=default_backoff if task.backoff is _DEFAULT_BACKOFF_REQUEST else _backoff(task.backoff),
         on_lost=on_lost,
         labels=_validated_labels(task) if task.labels else task.labels,

@@ -189,6 +189,8 @@ def _project_text(project: Json | None) -> str:
 def _timing_fields(task: TaskDetail, now_utc: float) -> list[tuple[str, str]]:
     """Return (label, text) pairs for a task's timestamps, retries and outcome."""
     retries_text = f"up to {plural(task.retries, 'time')}" if task.retries else ""
+    if task.inherits_retries and not task.retries and task.finished is None:
+        retries_text = "as its service declares"
     return [
         ("submitted", instant_text(task.submitted, now_utc)),
         ("not before", instant_text(task.not_before, now_utc)),
@@ -265,7 +267,8 @@ def _irregular_attempts_text(task: TaskDetail) -> str:
         return f"{SPLIT_BRAIN_TEXT}; the attempt at the bottom counts"
     if any(later.number < earlier.number for earlier, later in pairwise(attempts)):
         return f"{WORKER_RETURNED_TEXT}; the attempt at the bottom counts"
-    if sum(attempt.outcome not in UNCOUNTED_OUTCOMES for attempt in attempts) > task.retries + 1:
+    runs = sum(attempt.outcome not in UNCOUNTED_OUTCOMES for attempt in attempts)
+    if runs > task.retries + 1 and not task.inherits_retries:  # Instances may declare different retries.
         return f"{RETRIES_EXCEEDED_TEXT}; the attempt at the bottom counts"
     return ""
 

@@ -13,6 +13,7 @@ LONG_RUN_S = 600.0  # A task that crashes its worker usually does so sooner.
 UNAVAILABLE_S_MAX = 600.0  # This long after a task's first 503, each further 503 counts as a failure.
 UNAVAILABLE_DELAY_S_MAX = 30.0
 
+_WITHOUT_RESULT = frozenset({None, Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED})
 _UNCOUNTED = frozenset({Outcome.LOST, Outcome.PREEMPTED, Outcome.RETURNED, Outcome.UNAVAILABLE, Outcome.OK})
 
 
@@ -26,6 +27,16 @@ def idempotency_key(task_id: bytes, spec: TaskSpec) -> bytes:
 def is_failure(outcome: Outcome | None) -> bool:
     """Whether the task itself failed in an attempt, as opposed to being lost or requeued."""
     return outcome is not None and outcome not in _UNCOUNTED
+
+
+def allowed_retries(spec: TaskSpec, record: Record) -> int:
+    """Return how often a task may be retried after a failure.
+
+    A task that inherits its retries has those of the instance that last ran it, and none before its first result.
+    """
+    if not spec.inherits_retries:
+        return spec.retries
+    return next((it.declared_retries for it in reversed(record.attempts) if it.outcome not in _WITHOUT_RESULT), 0)
 
 
 def count_failures(record: Record) -> int:
@@ -55,8 +66,7 @@ def unavailable_delay_s(record: Record, now_utc: float) -> float:
     of UNAVAILABLE_S_MAX.
     """
     elapsed_s = _unavailable_for_s(record, now_utc)
-    retry_after_s = decode_report(record.attempts[-1].report).retry_after_s or 0.0
-    delay_s = max(retry_after_s, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
+    delay_s = max(decode_report(record.attempts[-1].report).backoff_s_min, min(elapsed_s, UNAVAILABLE_DELAY_S_MAX))
     return min(delay_s, UNAVAILABLE_S_MAX - elapsed_s)
 
 

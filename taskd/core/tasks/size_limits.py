@@ -64,9 +64,8 @@ def sanitize_attempt_ended(ended: AttemptEnded) -> AttemptEnded:
     if substitute is not None and outcome == Outcome.OK:
         outcome = Outcome.EXCEPTION
     report = ended.report if substitute is None else substitute
-    return AttemptEnded(
-        ended.key, outcome, _valid_time_utc(ended.started_utc), _valid_time_utc(ended.ended_utc), report
-    )
+    started_utc, ended_utc = _valid_time_utc(ended.started_utc), _valid_time_utc(ended.ended_utc)
+    return AttemptEnded(ended.key, outcome, started_utc, ended_utc, report, ended.declared_retries)
 
 
 def sanitize_attempt_started(started: AttemptStarted) -> AttemptStarted:

@@ -553,6 +553,7 @@ class Report(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True
     retry_after_s: Annotated[float, Meta(ge=0, le=1e9)] | None = (
         None  # The handler requests this delay instead of the backoff.
     )
+    backoff_s_min: Annotated[float, Meta(ge=0, le=1e9)] = 0.0  # an HTTP `Retry-After`; never sent by a supervisor
 
 
 class Attempt(Struct, array_like=True, gc=False):
@@ -579,6 +580,7 @@ class Attempt(Struct, array_like=True, gc=False):
     snapshot_work_s: float = 0.0  # with `resume`: the work in the snapshot that it was dispatched to start from
     # A Lamport clock that orders attempts in a merge. A new attempt inherits it, and an adoption increments it.
     generation: int = 0
+    declared_retries: int = 0  # see AttemptEnded
 
     def key(self, task_id: bytes) -> AttemptKey:
         return AttemptKey(task_id, self.number, self.term, self.lsn, self.signature)

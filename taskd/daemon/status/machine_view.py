@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 
 from taskd.api.task_views import command_text
 from taskd.core.tasks.spec import ASSIGNED
@@ -79,7 +79,7 @@ def node_owners(worker: KnownWorker) -> dict[str, int]:
 
 
 def _running_tasks(worker: KnownWorker) -> Iterator[Task]:
-    return (task for task in _tasks_in_slots(worker) if task.state is not ASSIGNED)
+    return (task for task in chain(_tasks_in_slots(worker), worker.calls.open_calls()) if task.state is not ASSIGNED)
 
 
 def _tasks_in_slots(worker: KnownWorker) -> Iterator[Task]:
@@ -87,4 +87,5 @@ def _tasks_in_slots(worker: KnownWorker) -> Iterator[Task]:
 
     An unavailable worker offers 0 slots and has no queued tasks, so all of its tasks count.
     """
-    return islice(worker.without_deliveries(), worker.offer.slots or None)
+    tasks = (task for task in worker.without_deliveries() if task.spec.type not in worker.calls.limited)
+    return islice(tasks, worker.offer.slots or None)

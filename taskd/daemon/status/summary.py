@@ -122,6 +122,7 @@ def _live_node(worker: KnownWorker) -> LiveNode:
         used={name: round(used / total, 2) for name, (used, total) in used_amounts(worker.usage).items()},
         owners=node_owners(worker),
         gpus_outside=gpus_used_externally(worker.usage),
+        calls=worker.calls.open_count,
     )
 
 
@@ -153,13 +154,17 @@ def _live_owners(scheduler: Scheduler, running: int) -> list[LiveOwner]:
         if progress is not None and progress.unmaterialized:
             waiting[array.spec.owner] += progress.unmaterialized
     # Workers prefetch short tasks. Assume that the same fraction of each owner's assigned tasks is running.
-    running_fraction = min(1.0, running / max(1, sum(used["slots"] for used in policy.usage_by_owner.values())))
+    assigned = sum(used["slots"] for used in policy.usage_by_owner.values())
+    running_fraction = min(1.0, running / assigned) if assigned else 1.0
+    assigned_calls = sum(worker.calls.count for worker in scheduler.registry)
+    open_fraction = sum(worker.calls.open_count for worker in scheduler.registry) / max(1, assigned_calls)
     owners = []
     for name in policy.usage_by_owner.keys() | waiting.keys():
         used = policy.usage_by_owner.get(name, Counter[str]())
         gpus = running_fraction * used["gpus"] / MILLI_PER_UNIT
         share = round(running_fraction * policy.share(name), 3)
-        owners.append(LiveOwner(name, round(running_fraction * used["slots"]), share, gpus, waiting[name]))
+        count = round(running_fraction * used["slots"] + open_fraction * policy.service_calls(name))
+        owners.append(LiveOwner(name, count, share, gpus, waiting[name]))
     return sorted(owners, key=lambda owner: (-owner.share, -owner.waiting, owner.owner))[:OWNERS_MAX]
 
 

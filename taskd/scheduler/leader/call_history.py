@@ -12,7 +12,7 @@ from typing import NamedTuple
 from taskd.core.tasks.spec import Outcome
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import AttemptEnded
-from taskd.scheduler.leader.worker_registry import KnownWorker, WorkerRegistry
+from taskd.scheduler.leader.worker_registry import KnownWorker
 
 STEP_S = 30.0
 STEPS = 30  # 15 minutes
@@ -58,8 +58,7 @@ class _Series:
 class CallHistory:
     """The calls of one term. Once SERIES_MAX series are in use, further types and instances are not tracked."""
 
-    def __init__(self, registry: WorkerRegistry) -> None:
-        self._registry = registry
+    def __init__(self) -> None:
         self._series: dict[SeriesKey, _Series] = {}
         self.started_at = 0.0  # set when the term begins
         self._last_gc_step = -1  # the step of the last garbage collection
@@ -91,9 +90,7 @@ class CallHistory:
         An instance is an HTTP service on a worker, or that worker's Python handlers. Each series is advanced to the
         time step `step_index`. A series is omitted if too many are tracked.
         """
-        service = worker.services.get(type)
-        if service is None and type not in worker.types:  # Its instance is draining, or just finished draining.
-            service = self._registry.latest_declaration(type)
+        service = worker.calls.instances.get(type)
         tracked = []
         for key in (type, (worker.node_id, "" if service is None else service.name)):
             series = self._series.get(key) or self._add_series(key, step_index)

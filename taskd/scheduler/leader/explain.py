@@ -21,7 +21,7 @@ from taskd.core.tasks.scheduling_class import Blocker, SchedulingClass
 from taskd.core.tasks.spec import MILLI_PER_UNIT, Outcome, TaskState, decode_report
 from taskd.core.tasks.task import Task
 from taskd.errors import short_list
-from taskd.protocol.messages import EMPTY_OFFER, AttemptProgress
+from taskd.protocol.messages import ATTEMPTS_MAX, EMPTY_OFFER, AttemptProgress
 from taskd.scheduler.leader.arrays import Arrays
 from taskd.scheduler.leader.avoidance import avoidance_duration_s, avoidance_start_utc
 from taskd.scheduler.leader.leader import Leader
@@ -341,6 +341,8 @@ def _with_holders(
     """
     capable = [worker for worker in capable if worker.is_available]
     resource = _scarcest_resource(scheduling_class, capable)
+    if resource == "slots" and not any(worker.takes_slot(scheduling_class.type) for worker in capable):
+        return wait_reason
     amount_by_owner = Counter[str]()
     held_s: dict[str, float] = {}
     holding_tasks: list[Task] = []
@@ -351,7 +353,8 @@ def _with_holders(
             assert task.scheduling_class is not None
             if owner == scheduling_class.owner:
                 continue
-            amounts = {**worker.resource_amounts(task.scheduling_class), "slots": MILLI_PER_UNIT}
+            slots = MILLI_PER_UNIT if worker.takes_slot(task.spec.type) else 0
+            amounts = {**worker.resource_amounts(task.scheduling_class), "slots": slots}
             if amount := amounts.get(resource):
                 amount_by_owner[owner] += amount
                 holding_tasks.append(task)
@@ -606,15 +609,17 @@ def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, ca
     if not policy.is_fair:
         return ""
     scheduler.registry.count_totals()
-    owner_share = policy.share(scheduling_class.owner)
+    owner_share = policy.placement_share(scheduling_class)
+    pool = policy.service_pools.get(scheduling_class.type)
     priority = policy.priority(scheduling_class)
     rivals: dict[str, float] = {}  # the share of each owner who waits for the same workers
     for other in scheduler.task_cache.queue.waiting_counts():
         if other.owner == scheduling_class.owner or policy.priority(other) != priority:
             continue
         may_start = policy.blocking_limit(other) is None
-        if may_start and any(worker.could_run(other) for worker in capable):
-            rivals[other.owner] = policy.share(other.owner)
+        shares_pool = policy.service_pools.get(other.type) == pool
+        if may_start and shares_pool and any(worker.could_run(other) for worker in capable):
+            rivals[other.owner] = policy.placement_share(other)
     smaller_shares = sorted((share, owner) for owner, share in rivals.items() if share <= owner_share)[
         :LISTED_NAMES_MAX
     ]
@@ -622,9 +627,9 @@ def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, ca
         return ""
     shares = ", ".join(f"{owner} {share:.0%}" for share, owner in smaller_shares)
     owner = scheduling_class.owner
+    turn, whole = ("free slot", "the cluster") if pool is None else ("call", f"the service {pool.name!r}")
     return (
-        f"the next free slot goes to the user with the smallest share: {owner} has {owner_share:.0%} of the cluster, "
-        f"{shares}"
+        f"the next {turn} goes to the user with the smallest share: {owner} has {owner_share:.0%} of {whole}, {shares}"
     )
 
 
@@ -663,7 +668,11 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
         reason = f"is already sending {worker.notify_count} messages"
     elif (service := worker.saturated_service(scheduling_class.type)) is not None:
         reason = f"has its service {service.name!r} at capacity (max_concurrent is {service.max_concurrent})"
-    elif worker.slots_taken >= offer.slots and not worker.could_start(scheduling_class):
+        if service.abandoned_calls:
+            reason += f", including {service.abandoned_calls} cancelled or timed out without a response"
+    elif worker.is_at_attempt_limit:
+        reason = f"already holds {ATTEMPTS_MAX:,} tasks and calls, the maximum for one worker"
+    elif not worker.free_capacity(scheduling_class.type) and not worker.could_start(scheduling_class):
         reason = "its only slot is busy" if offer.slots == 1 else f"all {offer.slots} slots are busy"
     elif worker.load_with(scheduling_class) > 1:
         reason = _scarce_resources_text(worker, scheduling_class)

@@ -74,7 +74,7 @@ class Leader:
         self.task_cache = TaskCache(context)
         self.lifecycle = TaskLifecycle(context, self.task_cache)
         self.rules = PlacementRules(self.task_cache, self.registry)
-        self.call_history = CallHistory(self.registry)
+        self.call_history = CallHistory()
         self.is_dispatching = False  # whether dispatch was allowed in the last iteration
         self.admission = Admission(context, self.task_cache.counts)
         self._node = context.scheduler.node

@@ -265,6 +265,7 @@ class TaskLifecycle:
         attempt.started_utc = result.started_utc or attempt.started_utc
         attempt.ended_utc = result.ended_utc
         attempt.report = result.report
+        attempt.declared_retries = result.declared_retries
         if attempt.preemption_reason and outcome is not _OK and outcome is not _LOST:
             outcome = _PREEMPTED  # A worker that restarted in the meantime reports the signal as a failure.
             attempt.reason = attempt.preemption_reason
@@ -423,17 +424,17 @@ class TaskLifecycle:
     def _schedule_retry(self, task: Task, now_utc: float) -> bool:
         """Schedule a retry after a failed attempt, or return False if the task may not be retried.
 
-        A handler or service can raise an exception that forbids the retry or sets its delay.
+        A handler or service can forbid the retry. A handler can also set its delay, and a service can lengthen it.
         """
         failure_count = retry.count_failures(task.record)
-        if failure_count > task.spec.retries:
+        if failure_count > retry.allowed_retries(task.spec, task.record):
             return False
         failed = task.record.attempts[-1]
         report = decode_report(failed.report) if failed.outcome is _EXCEPTION else NO_REPORT
         if report.is_final:
             return False
         self._stats.retries += 1
-        delay_s = retry.backoff_delay_s(task.spec.backoff, failure_count, self._random)
+        delay_s = max(retry.backoff_delay_s(task.spec.backoff, failure_count, self._random), report.backoff_s_min)
         self._retry_after(task, delay_s if report.retry_after_s is None else report.retry_after_s, now_utc)
         return True
 
@@ -560,6 +561,7 @@ def _apply_late_result(attempt: Attempt, result: AttemptEnded) -> None:
     attempt.started_utc = result.started_utc or attempt.started_utc
     attempt.ended_utc = result.ended_utc
     attempt.report = result.report
+    attempt.declared_retries = result.declared_retries
 
 
 def _record_late_snapshot(task: Task, attempt: Attempt) -> None:

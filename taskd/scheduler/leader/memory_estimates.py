@@ -111,7 +111,8 @@ class MemoryEstimator:
             return have_settled and free >= SAME_SIZE_RATIO * needed_bytes
         if not any(map(self.estimate, (task, *others))):
             return True  # Explicit reservations are already counted in the worker's load.
-        if worker.slots_taken >= worker.offer.slots and needed_bytes * worker.offer.slots > worker.memory_bytes:
+        waits_for_slot = worker.slots_taken >= worker.offer.slots and worker.takes_slot(task.spec.type)
+        if waits_for_slot and needed_bytes * worker.offer.slots > worker.memory_bytes:
             return False  # It would be queued on the worker, which is unaware of estimates.
         return needed_bytes <= free
 

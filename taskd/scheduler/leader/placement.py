@@ -5,7 +5,8 @@
 1. Highest queue priority.
 2. Smallest owner share, if `fair_share` is on. A share is the largest fraction of any one resource, or of the slots,
    used by the owner's active attempts. This is dominant resource fairness (Ghodsi et al., NSDI 2011); see policy.py.
-   Shares are recomputed after each placement.
+   For a call to a service with `max_concurrent`, it is the fraction of that service's capacity. Shares are recomputed
+   after each placement.
 3. Highest task priority.
 4. Oldest task.
 
@@ -16,8 +17,8 @@ starvation, a large task reserves a worker (reservation.py).
 (`PlacementRules.blocking_rule`). The remaining workers are ranked as follows (`_Candidate`):
 
 1. Workers that can start the task immediately. Among these, GPU workers come last unless the task needs GPUs.
-2. Lowest load, including the new task. Load is the highest utilization among the slots, the resources that the task
-   needs, and its service's capacity. This is weighted least-connections load balancing.
+2. Lowest load, including the new task. Load is the highest utilization among the resources that the task needs, and
+   its service's capacity or else the slots. This is weighted least-connections load balancing.
 3. For calls, the least recently used worker. Commands skip this, so that a rerun finds its cached environment.
 4. Lowest node ID.
 
@@ -70,6 +71,8 @@ def place(
     with_new_capacity = [worker for worker in registry.pop_with_new_capacity() if worker.is_available]
     if with_new_capacity:
         queue.prefetch_load_max = inf  # Reconsider all class queues.
+    for worker in with_new_capacity:
+        worker.calls.allow_prefetching()
     if queue.fresh or (queue.stuck and with_new_capacity):
         yield from _Round(queue, registry, with_new_capacity, rules, prefetch_s, prefetch_max).run()
 
@@ -175,7 +178,7 @@ class _Round:
 
     def _owner_share(self, scheduling_class: SchedulingClass) -> float:
         """Return the cluster share of this class's owner, or 0 if no owners compete for fair share in this round."""
-        return self._policy.share(scheduling_class.owner) if self._has_competing_owners else 0.0
+        return self._policy.placement_share(scheduling_class) if self._has_competing_owners else 0.0
 
     def _compute_load_limit(self, class_queue: ClassQueue) -> float:
         """Return the maximum load at which a worker may get this class queue's tasks. Above 1 means prefetching."""
@@ -215,11 +218,20 @@ class _Round:
         """
         limit = FULL_LOAD if item.needs_free_slot else item.load_limit
         limit_before = self._queue.prefetch_load_max
-        self._queue.mark_stuck(item.class_queue, limit)
+        self._mark_stuck(item, limit)
         if self._queue.prefetch_load_max < limit_before:
             self._unclaimed = _with_free_slots(self._all_workers.workers or self._with_new_capacity.workers)
         self._rules.reservations.on_no_capacity(item.class_queue, min(limit, limit_before), item.group.workers)
         heappop(self._heap)
+
+    def _mark_stuck(self, item: _RoundItem, limit: float) -> None:
+        """Mark a class queue as stuck, and limit prefetching to the slots and services that it waits for."""
+        self._queue.mark_stuck(item.class_queue, limit)
+        scheduling_class = item.class_queue.scheduling_class
+        for worker in item.group.with_limited_services if limit > 0 else ():
+            service = worker.calls.limited.get(scheduling_class.type)
+            if service is not None and limit < service.prefetch_load_max and worker.could_run(scheduling_class):
+                service.prefetch_load_max = limit
 
     # -- Worker selection ----------------------------------------------------------------------------------------------
 
@@ -234,7 +246,7 @@ class _Round:
         if min(self._with_new_capacity.load_lower_bound(), self._all_workers.load_lower_bound()) > self._highest_limit:
             # No worker has capacity for any class queue.
             for other in self._heap:
-                self._queue.mark_stuck(other.class_queue, other.load_limit)
+                self._mark_stuck(other, other.load_limit)
             self._heap.clear()
 
     def _best_candidate(self, candidates: list[_Candidate], item: _RoundItem) -> _Candidate | None:
@@ -250,11 +262,17 @@ class _Round:
             if load > best.load:
                 heapreplace(candidates, _Candidate.for_worker(best.worker, scheduling_class, load))
                 continue
-            would_delay_earlier_task = load > self._queue.prefetch_load_max and best.worker not in self._unclaimed
-            if best.worker.has_capacity(load, item.load_limit) and not would_delay_earlier_task:
+            if best.worker.has_capacity(load, item.load_limit) and not self._would_delay_earlier_task(item, best, load):
                 return best
             heappop(candidates)  # Free capacity only shrinks during a round.
         return None
+
+    def _would_delay_earlier_task(self, item: _RoundItem, best: _Candidate, load: float) -> bool:
+        """Whether prefetching at this load would take the capacity that a skipped class queue is waiting for."""
+        scheduling_class = item.class_queue.scheduling_class
+        if (service := best.worker.calls.limited.get(scheduling_class.type)) is None:
+            return load > self._queue.prefetch_load_max and best.worker not in self._unclaimed
+        return load > service.prefetch_load_max or (scheduling_class.has_needs and load > self._queue.prefetch_load_max)
 
     def _try_to_place(self, item: _RoundItem, best: _Candidate) -> Task | None:
         """Assign the class queue's first task to `best` and return the task.
@@ -308,9 +326,9 @@ class _Round:
         if not is_concurrent_call or worker.slots_taken < worker.offer.slots:
             return False
         for other in self._queue.stuck:
-            needs_whole_slot = worker.could_run(other.scheduling_class) and not worker.slot_parts_for(
-                other.scheduling_class
-            )
+            waiting = other.scheduling_class
+            needs_slot = worker.could_run(waiting) and waiting.type not in worker.calls.limited
+            needs_whole_slot = needs_slot and not worker.slot_parts_for(waiting)
             if needs_whole_slot and other.is_ready and self._make_item(other, self._with_new_capacity) < item:
                 return True
         return False
@@ -348,6 +366,7 @@ class _WorkerGroup:
 
     def __init__(self, workers: list[KnownWorker]) -> None:
         self.workers = workers
+        self.with_limited_services = [worker for worker in workers if worker.calls.limited]
         self._bounds = [
             _LoadBound(worker.load_lower_bound, worker.node_id, worker) for worker in workers if worker.offer.slots
         ]

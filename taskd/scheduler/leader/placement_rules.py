@@ -161,7 +161,8 @@ class PlacementRules:
         if not ancestors:
             return False
         parents = {*ancestors, *self.parents.running_on(worker)}
-        return all(other in parents or not self.memory.expected_bytes(other, worker) for other in worker.tasks_in_slots)
+        others = (other for other in worker.without_deliveries() if other not in parents)
+        return not any(self.memory.expected_bytes(other, worker) for other in others)
 
     def _has_other_worker(self, task: Task, node_ids: frozenset[int]) -> bool:
         """Whether any available worker outside `node_ids` could run this task."""

@@ -10,6 +10,7 @@ limit, or `user_max`, the per-user maximum of a resource.
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from math import inf
+from typing import NamedTuple
 
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.queue_settings import QueueSettings, decode_queue_settings
@@ -21,6 +22,13 @@ from taskd.protocol.messages import MetadataRow
 from taskd.scheduler.leader.queue_rates import RateLimits
 
 DEFAULT_QUEUE_SETTINGS = QueueSettings()
+
+
+class ServicePool(NamedTuple):
+    """The instances of a service with `max_concurrent`. Owners share their capacity separately from the slots."""
+
+    name: str
+    capacity: int
 
 
 class SchedulingPolicy:
@@ -42,6 +50,8 @@ class SchedulingPolicy:
         self.totals: dict[str, int] = {}
         self.worker_count = 0  # connected workers as of the last recount
         self._usage_by_owner: dict[str, Counter[str]] = {}
+        self.service_pools: dict[str, ServicePool] = {}  # by task type
+        self._calls_by_owner: dict[str, Counter[str]] = {}  # the active attempts per service pool
         self._exclusive_attempts = Counter[str]()  # the active attempts of exclusive tasks, by owner
 
     def configure(self, settings: SchedulerSettings) -> None:
@@ -57,6 +67,19 @@ class SchedulingPolicy:
             self.queues[row.name] = decode_queue_settings(row.value)
             self._queues_changed_utc[row.name] = row.changed_s
         self.rates.set_rates({name: queue.rate for name, queue in self.queues.items() if queue.rate}, now)
+
+    def set_service_pools(self, pools: dict[str, ServicePool]) -> None:
+        """Set which task types use a service's capacity instead of slots, and recount each owner's usage."""
+        if pools == self.service_pools:
+            return
+        self._apply_pending_counts()
+        self.service_pools = pools
+        for owner, classes in self._active_attempts.items():
+            self._usage_by_owner[owner].clear()
+            self._calls_by_owner[owner].clear()
+            for scheduling_class, count in classes.items():
+                self._add_usage(self._usage_by_owner[owner], self._calls_by_owner[owner], scheduling_class, count)
+                self._released_classes[scheduling_class] = None  # `user_max` may count differently.
 
     # -- Usage ---------------------------------------------------------------------------------------------------------
 
@@ -105,7 +128,9 @@ class SchedulingPolicy:
         for scheduling_class, count in pending.items():
             self._count_limits(scheduling_class, count)
             used = self._usage_by_owner.setdefault(scheduling_class.owner, Counter())
-            _add_usage(used, scheduling_class, count)
+            self._add_usage(
+                used, self._calls_by_owner.setdefault(scheduling_class.owner, Counter()), scheduling_class, count
+            )
             classes = self._active_attempts.setdefault(scheduling_class.owner, Counter())
             classes[scheduling_class] += count
             if not classes[scheduling_class]:
@@ -115,7 +140,18 @@ class SchedulingPolicy:
             if not classes:
                 del self._active_attempts[scheduling_class.owner]
                 del self._usage_by_owner[scheduling_class.owner]
+                del self._calls_by_owner[scheduling_class.owner]
                 del self._exclusive_attempts[scheduling_class.owner]
+
+    def _add_usage(
+        self, used: Counter[str], calls: Counter[str], scheduling_class: SchedulingClass, count: int
+    ) -> None:
+        if (pool := self.service_pools.get(scheduling_class.type)) is not None:
+            calls[pool.name] += count
+        else:
+            used["slots"] += count
+        for name, amount in scheduling_class.needs:
+            used[name] += count * amount
 
     @property
     def usage_by_owner(self) -> dict[str, Counter[str]]:
@@ -123,10 +159,29 @@ class SchedulingPolicy:
         self._apply_pending_counts()
         return self._usage_by_owner
 
+    def service_calls(self, owner: str) -> int:
+        """Count the owner's active attempts that use a service's capacity instead of a slot."""
+        self._apply_pending_counts()
+        return self._calls_by_owner.get(owner, Counter()).total()
+
     def share(self, owner: str) -> float:
         """Return the owner's dominant share: the largest fraction it uses of any resource, the slots or the workers."""
         used = self.usage_by_owner.get(owner)
         return 0.0 if used is None else self._dominant_share(used, self._exclusive_attempts[owner])
+
+    def placement_share(self, scheduling_class: SchedulingClass) -> float:
+        """Return the owner's share of what this class competes for: a service's capacity, or slots and resources.
+
+        An owner that fills the slots thus still gets its turn at a service, and the other way around.
+        """
+        owner = scheduling_class.owner
+        pool = self.service_pools.get(scheduling_class.type)
+        if pool is None:
+            return self.share(owner)
+        self._apply_pending_counts()
+        calls = self._calls_by_owner.get(owner)
+        pool_share = calls[pool.name] / pool.capacity if calls else 0.0
+        return max(pool_share, self.share(owner)) if scheduling_class.has_needs else pool_share
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
         """Return what `share` would be with `changes` added to the active attempt counts, to evaluate a preemption.
@@ -137,7 +192,7 @@ class SchedulingPolicy:
         whole_workers = self._exclusive_attempts[owner]
         for scheduling_class, count in changes.items():
             if scheduling_class.owner == owner:
-                _add_usage(used, scheduling_class, count)
+                self._add_usage(used, Counter(), scheduling_class, count)
                 if scheduling_class.is_exclusive:
                     whole_workers += count
         return self._dominant_share(used, whole_workers)
@@ -243,7 +298,8 @@ class SchedulingPolicy:
         """
         if scheduling_class.is_notify or (scheduling_class.is_preemptible and self._has_preemption):
             return 0
-        amounts = {"slots": MILLI_PER_UNIT, "cpus": MILLI_PER_UNIT, **dict(scheduling_class.needs)}
+        default = 0 if scheduling_class.type in self.service_pools else MILLI_PER_UNIT
+        amounts = {"slots": default, "cpus": default, **dict(scheduling_class.needs)}
         amount = amounts.get(name, 0)
         if scheduling_class.is_exclusive and name in ("cpus", "gpus"):  # Its worker is not chosen yet.
             return max(amount, min(self.user_max[name], self.totals.get(name, 0)))
@@ -266,9 +322,3 @@ class SchedulingPolicy:
         if self.is_fair and spec.owner != other.spec.owner:
             return False
         return spec.priority > other.spec.priority
-
-
-def _add_usage(used: Counter[str], scheduling_class: SchedulingClass, count: int) -> None:
-    used["slots"] += count
-    for name, amount in scheduling_class.needs:
-        used[name] += count * amount

@@ -239,14 +239,14 @@ class Preemption:
     def _shortfall(self, task: Task, worker: KnownWorker, others: list[Task]) -> Counter[str]:
         """Return the resources that the task would be missing alongside `others`; empty if it fits."""
         required = self._amounts(task, worker)
-        taken = sum((self._amounts(other, worker) for other in worker.slot_holders(others)), Counter[str]())
+        taken = sum((self._amounts(other, worker) for other in worker.resource_holders(others)), Counter[str]())
         offered = {**worker.offer.capacity, "slots": worker.offer.slots}
         return +Counter({name: amount + taken[name] - offered.get(name, 0) for name, amount in required.items()})
 
     def _amounts(self, task: Task, worker: KnownWorker) -> Counter[str]:
         """Return the slots and resources that a task uses on this worker, including its memory estimate."""
         amounts = Counter(worker.resource_amounts(_class_of(task)))
-        amounts["slots"] = worker.offer.slots if task.needs_whole_machine else 1
+        amounts["slots"] = worker.offer.slots if task.needs_whole_machine else int(worker.takes_slot(task.spec.type))
         amounts["memory"] = amounts["memory"] or MILLI_PER_UNIT * self._rules.memory.expected_bytes(task, worker)
         return +amounts
 

@@ -245,7 +245,7 @@ class Reservations:
         elif scheduling_class.needs or class_queue.has_estimate:
             if not self._registry.is_large(scheduling_class):
                 # A small task that only needs a slot gets the next one that frees up.
-                tried_workers = [worker for worker in tried_workers if worker.slots_taken < worker.offer.slots]
+                tried_workers = [worker for worker in tried_workers if worker.free_capacity(scheduling_class.type)]
             eligible = [
                 worker
                 for worker in tried_workers

@@ -240,7 +240,7 @@ def _not_dispatched(leader: Leader, workers: list[KnownWorker], now_utc: float) 
     """Yield tasks that have been queued for too long although a worker has capacity and nothing blocks them."""
     # Placement is about to try these workers anyway.
     pending = leader.registry.with_new_capacity.keys() | leader.rules.blocked_workers.keys()
-    free = [worker for worker in workers if worker.slots_taken < worker.offer.slots and worker.node_id not in pending]
+    free = [it for it in workers if it.offer.slots and it.load_lower_bound <= 1 and it.node_id not in pending]
     if not free:
         return
     for class_queue, task in _overdue_heads(leader, now_utc):

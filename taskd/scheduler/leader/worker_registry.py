@@ -2,8 +2,8 @@
 
 A worker's *offer* lists its slots, resources, labels and handlers. An unavailable worker temporarily offers no slots;
 unavailable GPUs exist but are not offered. A *delivery* is an attempt whose command has exited and whose result files
-are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot. A *throttled* call
-was prefetched beyond its service's `max_concurrent`, and takes no slot until an earlier call finishes.
+are still being uploaded. *Concurrent* calls of an async handler each take only *parts* of a slot. Calls to a service
+with `max_concurrent` take no slot (service_calls.py).
 """
 
 from collections import Counter, defaultdict
@@ -37,14 +37,14 @@ from taskd.protocol.messages import (
     Usage,
 )
 from taskd.scheduler.leader.device_layout import DeviceLayout
-from taskd.scheduler.leader.policy import SchedulingPolicy
+from taskd.scheduler.leader.policy import SchedulingPolicy, ServicePool
+from taskd.scheduler.leader.service_calls import ServiceCalls
 
 # A longer task gains nothing from prefetching, because sending it takes about a millisecond.
 PREFETCH_TASK_S_MAX = 1.0
 COMMAND_OVERHEAD_S = 0.005  # A command holds its slot about this much longer than its measured duration.
 
 SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
-DECLARATIONS_MAX = 10_000  # Number of service types whose latest declaration is cached.
 
 
 def sanitize_offer(offer: Offer) -> Offer:
@@ -74,9 +74,7 @@ class KnownWorker:
         self.has_new_offer = False
         self.types: frozenset[str] = frozenset()
         self.services: dict[str, ServiceInfo] = {}  # by type; excludes draining services
-        self._limiting_services: dict[str, ServiceInfo] = {}  # services with `max_concurrent` < slots
-        self._service_calls: dict[str, int] = {}  # assigned calls to the limiting services, by service name
-        self._throttled_count = 0
+        self.calls = ServiceCalls()
         self.rejected_kinds = 0  # the kinds of tasks that it rejects (see tasks/privilege_guards.py)
         self.assigned: dict[bytes, Task] = {}  # in assignment order
         self.deliveries: dict[bytes, Task] = {}  # assigned tasks that are only uploading; they use no slot or resources
@@ -84,6 +82,7 @@ class KnownWorker:
         self.slot_parts: dict[str, int] = {}  # parts of a slot per call, by concurrent handler type
         self._concurrent_calls = 0  # assigned tasks that share slots
         self._concurrent_parts = 0
+        self._exclusive_count = 0
         self.foreign_attempts: dict[AttemptKey, None] = {}  # attempts of leaders whose rows are not merged yet
         # The worker's adoptable commands (active or presumed lost) while it is connected. Each maps to its start time
         # on the leader's clock (Node.awake), or None if it is not running.
@@ -155,7 +154,8 @@ class KnownWorker:
             self._registry.under_disk_pressure.pop(self.node_id, None)
         self.rejected_kinds = rejected_kinds(offer.labels, trusts_workers=self._registry.trusts_workers)
         self.types = frozenset((*offer.types, *(handler.type for handler in offer.handlers), *offer.services_by_type()))
-        self._set_services(offer)
+        self.services = {type: it for it in offer.services if it.state != "draining" for type in it.types}
+        self.calls.set_offer(offer, {task.spec.type for task in self.assigned.values()})
         if not offer.unavailable_reason:  # Tasks on an unavailable worker keep their share.
             self._cpus_per_slot = offer.capacity.get("cpus", 0) // max(offer.slots, 1)
         if self._cpus_per_slot < share_before or offer.capacity.get("cpus", 0) < cpus_before:
@@ -165,33 +165,9 @@ class KnownWorker:
         self.slot_parts = slot_parts_by_type(offer)
         self._concurrent_calls = 0
         self._concurrent_parts = 0
+        self._exclusive_count = 0
         for task in self.without_deliveries():
-            assert task.scheduling_class is not None
-            self._count_resources(task.scheduling_class, 1)
-
-    def _set_services(self, offer: Offer) -> None:
-        """Index the offer's services by task type, and record new or changed declarations in the registry.
-
-        Resets the per-service call counts, which the caller must rebuild.
-        """
-        previous = self.services
-        self.services = {
-            type: instance for instance in offer.services if instance.state != "draining" for type in instance.types
-        }
-        for type, service in self.services.items():
-            # An unrelated change of the offer must not override a newer declaration by another worker.
-            if type not in previous or (previous[type].name, previous[type].retries) != (service.name, service.retries):
-                self._registry.declare(type, service)
-        draining = [service for service in offer.services if service.state == "draining"]
-        for service in draining:  # A new leader may first see a service while it is being deployed.
-            for type in service.types:
-                if self._registry.latest_declaration(type) is None:
-                    self._registry.declare(type, service)
-        self._limiting_services = {
-            type: instance for type, instance in self.services.items() if 0 < instance.max_concurrent < offer.slots
-        }
-        self._service_calls = {}
-        self._throttled_count = 0
+            self._count_resources(task, 1)
 
     def set_commands(self, commands: Iterable[AdoptableCommand], awake_now: float) -> None:
         """Record a registering worker's commands and their start times, so that any presumed lost can be adopted.
@@ -295,15 +271,18 @@ class KnownWorker:
     def slots_taken(self) -> int:
         """How many slots the assigned tasks use or wait for.
 
-        Result uploads, notifications and calls beyond their service's `max_concurrent` take none. Concurrent calls of
+        Result uploads, notifications and calls to services with `max_concurrent` take none. Concurrent calls of
         async handlers share slots.
         """
-        taken = len(self.assigned) - len(self.deliveries) - self.notify_count - self._throttled_count
+        taken = len(self.assigned) - len(self.deliveries) - self.notify_count - self.calls.count
         return (
             taken - self._concurrent_calls + slots_for_parts(self._concurrent_parts)
             if self._concurrent_calls
             else taken
         )
+
+    def takes_slot(self, type: str) -> bool:
+        return type != NOTIFY and type not in self.calls.limited
 
     def slot_parts_for(self, scheduling_class: SchedulingClass) -> int:
         """Return the parts of a shared slot that a task of this class takes, or 0 if it takes a whole slot."""
@@ -342,47 +321,42 @@ class KnownWorker:
     @property
     def tasks_in_slots(self) -> list[Task]:
         """The assigned tasks that use a slot or wait for a slot."""
-        throttled = set(self.throttled)
-        return [task for task in self.without_deliveries() if task.spec.type != NOTIFY and task not in throttled]
+        return [task for task in self.without_deliveries() if self.takes_slot(task.spec.type)]
 
-    @property
-    def has_throttled_calls(self) -> bool:
-        return self._throttled_count > 0
-
-    @property
-    def throttled(self) -> list[Task]:
-        """The assigned calls that are waiting for service capacity."""
-        return self._calls_over_service_limit(self.without_deliveries()) if self._throttled_count else []
-
-    def _calls_over_service_limit(self, tasks: Iterable[Task]) -> list[Task]:
-        """Return the calls among `tasks` that exceed their service's `max_concurrent`, and so must wait."""
-        calls = Counter[str]()
-        excess = []
-        for task in tasks:
-            if (service := self._limiting_services.get(task.spec.type)) is not None:
-                calls[service.name] += 1
-                if calls[service.name] > service.max_concurrent:
-                    excess.append(task)
-        return excess
+    def free_capacity(self, type: str) -> int:
+        """Return how many more tasks of this type fit into its service, or else into the slots."""
+        if type not in self.types:
+            return 0
+        service = self.calls.limited.get(type)
+        return max(0, self.offer.slots - self.slots_taken) if service is None else service.free
 
     def saturated_service(self, type: str) -> ServiceInfo | None:
         """Return the service for this type if it is at its `max_concurrent`, otherwise None."""
-        service = self._limiting_services.get(type)
-        is_saturated = service is not None and self._service_calls.get(service.name, 0) >= service.max_concurrent
-        return service if is_saturated else None
+        service = self.calls.limited.get(type)
+        return service.info if service is not None and not service.free else None
 
     @property
     def active_tasks(self) -> list[Task]:
-        """The assigned tasks that occupy a slot, excluding prefetched tasks queued behind them."""
+        """The assigned tasks that occupy a slot or service capacity, excluding prefetched tasks queued behind them."""
         waiting = max(0, self.slots_taken - self.offer.slots) if self.offer.slots else 0
         tasks_in_slots = self.tasks_in_slots
-        return tasks_in_slots[: len(tasks_in_slots) - waiting]
+        return tasks_in_slots[: len(tasks_in_slots) - waiting] + self.calls.open_calls()
+
+    @property
+    def waiting_for_slots(self) -> list[Task]:
+        excess = self.slots_taken - self.offer.slots if self.offer.slots else 0  # 0 if the worker is unavailable
+        return self.tasks_in_slots[-excess:] if excess > 0 else []
 
     @property
     def backlog(self) -> list[Task]:
         """The prefetched tasks waiting for a slot or for service capacity."""
-        excess = self.slots_taken - self.offer.slots if self.offer.slots else 0  # 0 if the worker is unavailable
-        return self.tasks_in_slots[-excess:] + self.throttled if excess > 0 else self.throttled
+        return self.waiting_for_slots + self.calls.throttled_calls()
+
+    def last_ahead_of(self, task: Task) -> Task | None:
+        """Return the last assigned task that `task` would wait behind: one with the same service, or in the slots."""
+        if (service := self.calls.limited.get(task.spec.type)) is not None:
+            return next(reversed(service.calls.values()), None)
+        return next((it for it in reversed(self.assigned.values()) if it.spec.type not in self.calls.limited), None)
 
     @property
     def memory_bytes(self) -> int:
@@ -406,7 +380,7 @@ class KnownWorker:
     @property
     def is_overcommitted(self) -> bool:
         """Whether the worker was assigned more of some resource than it has, so that tasks are queued on it."""
-        if self._throttled_count:
+        if self.calls.overloaded() or (self._exclusive_count and self.calls.count):
             return True
         if any(amount > self.offer.capacity.get(name, 0) for name, amount in self.used.items()):
             return True
@@ -416,25 +390,27 @@ class KnownWorker:
         """Whether a task of this class would start immediately. The worker must be available."""
         if scheduling_class.is_notify:
             return self.could_run(scheduling_class) and self.notify_count < NOTIFYING_MAX
-        return self.could_run(scheduling_class) and self.load_with(scheduling_class) <= 1
+        return self.could_run(scheduling_class) and self.has_capacity(self.load_with(scheduling_class), 1)
 
     def load_with(self, scheduling_class: SchedulingClass) -> float:
         """Return the worker's load with one more task of this class, which it must be able to run.
 
-        Load is the highest utilization among the slots, the resources that the task needs, and its service's capacity.
-        Above 1, the task would be queued on the worker.
+        Load is the highest utilization among the resources that the task needs, and its service's capacity or else the
+        slots. Above 1, the task would be queued on the worker.
         """
         used = self.used
         offer = self.offer
-        if self._concurrent_calls and self._fits_held_slots(scheduling_class):
+        if (service := self.calls.limited.get(scheduling_class.type)) is not None:
+            load = inf if self._exclusive_count else service.load_with_call
+        elif self._concurrent_calls and self._fits_held_slots(scheduling_class):
             return self.slots_taken / offer.slots
-        load = (self.slots_taken + 1) / offer.slots
-        if scheduling_class.takes_cpu_share and self._cpus_per_slot:
-            cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
-            load = cpus if cpus > load else load  # Several times faster than max(); runs twice per task.
-        if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
-            calls = (self._service_calls.get(service.name, 0) + 1) / service.max_concurrent
-            load = calls if calls > load else load
+        else:
+            load = (self.slots_taken + 1) / offer.slots
+            if scheduling_class.takes_cpu_share and self._cpus_per_slot:
+                cpus = (used.get("cpus", 0) + self._cpus_per_slot) / offer.capacity["cpus"]
+                load = cpus if cpus > load else load  # Several times faster than max(); runs twice per task.
+        if scheduling_class.is_exclusive and self.calls.count:
+            load = max(load, 1 + self.calls.count / ATTEMPTS_MAX)
         for name, amount in self.effective_needs(scheduling_class) if scheduling_class.has_needs else ():
             load = max(load, (used.get(name, 0) + amount) / offer.capacity[name])
             if load <= 1 and name in offer.devices:
@@ -449,7 +425,13 @@ class KnownWorker:
         """
         others = self.resource_amounts(waiting)
         inherited = self._inherited_by(waiting)
-        load = (self.slots_taken + 2 - inherited["slots"]) / self.offer.slots
+        if (service := self.calls.limited.get(scheduling_class.type)) is None:
+            load = (self.slots_taken + 1 + self.takes_slot(waiting.type) - inherited["slots"]) / self.offer.slots
+        elif waiting.is_exclusive:
+            return inf
+        else:
+            shares_service = self.calls.limited.get(waiting.type) is service
+            load = service.load_with_call + shares_service / service.info.max_concurrent
         for name, amount in self.resource_amounts(scheduling_class).items():
             if amount:
                 total = self.used.get(name, 0) + amount + others.get(name, 0) - inherited[name]
@@ -468,7 +450,8 @@ class KnownWorker:
         inherited = self._inherited_by(waiting)
         if not inherited:
             return self.load_with(waiting)
-        load = (self.slots_taken + 1 - inherited["slots"]) / self.offer.slots
+        service = self.calls.limited.get(waiting.type)
+        load = service.load_with_call if service else (self.slots_taken + 1 - inherited["slots"]) / self.offer.slots
         for name, amount in self.resource_amounts(waiting).items():
             if amount:
                 load = max(load, 1 + (self.shortfall(name, amount) - inherited[name]) / self.offer.capacity[name])
@@ -485,7 +468,7 @@ class KnownWorker:
             if resource not in self.offer.devices or not (missing := self.shortfall(resource, amount)):
                 continue
             classes = (task.scheduling_class for task in self.without_deliveries() if task.spec.resources.get(resource))
-            holders = [{**self.resource_amounts(it), "slots": 1} for it in classes if it is not None]
+            holders = [{**self.resource_amounts(it), "slots": int(self.takes_slot(it.type))} for it in classes if it]
             freed = accumulate(sorted((holder[resource] for holder in holders), reverse=True))
             count = 1 + sum(total < missing for total in freed)
             for name in {"slots", *self.used} - self.offer.devices.keys():
@@ -511,12 +494,16 @@ class KnownWorker:
         """
         if scheduling_class.is_notify:
             return []
-        service = self._limiting_services.get(scheduling_class.type)
-        if service is not None and sum(task.spec.type in service.types for task in tasks) >= service.max_concurrent:
+        service = self.calls.limited.get(scheduling_class.type)
+        if service is not None and sum(task.id in service.calls for task in tasks) >= service.capacity:
             return ["service capacity"]
-        tasks = self.slot_holders(tasks)
-        if len(tasks) >= self.offer.slots:
+        tasks = self.resource_holders(tasks)
+        if service is None and sum(self.takes_slot(task.spec.type) for task in tasks) >= self.offer.slots:
             return ["slots"]
+        if service is not None and any(task.spec.exclusive for task in tasks):
+            return ["cpus"]
+        if scheduling_class.is_exclusive and any(task.spec.type in self.calls.limited for task in tasks):
+            return ["cpus"]
         needed = self.resource_amounts(scheduling_class)
         total = Counter(needed)
         for task in tasks:
@@ -529,27 +516,26 @@ class KnownWorker:
             if amount and (total[name] > self.offer.capacity.get(name, 0) or loads.shortfall(name, amount))
         ]
 
-    def slot_holders(self, tasks: list[Task]) -> list[Task]:
-        """Return one of `tasks` per slot that they occupy on this worker, so that slot usage can be counted.
+    def resource_holders(self, tasks: list[Task]) -> list[Task]:
+        """Return those of `tasks` whose slots and resources add up to what all of them use on this worker.
 
-        Concurrent calls of an async handler share a slot. Notifications, and calls waiting for their service's
-        concurrency limit, take none.
+        Concurrent calls of an async handler share a slot, so one stands for each. Notifications use nothing.
         """
         holders = []
         shared = 0
-        throttled = set(self._calls_over_service_limit(tasks))
         for task in tasks:
             assert task.scheduling_class is not None
             parts = self.slot_parts_for(task.scheduling_class)
             shares_earlier_slot = parts > 0 and slots_for_parts(shared + parts) == slots_for_parts(shared)
-            if task.spec.type != NOTIFY and task not in throttled and not shares_earlier_slot:
+            if task.spec.type != NOTIFY and not shares_earlier_slot:
                 holders.append(task)
             shared += parts
         return holders
 
     def resource_amounts(self, scheduling_class: SchedulingClass) -> dict[str, int]:
         """Return all resources that a task of this class uses on this worker."""
-        return {"cpus": self._cpus_per_slot, **dict(self.effective_needs(scheduling_class))}
+        cpu_share = 0 if scheduling_class.type in self.calls.limited else self._cpus_per_slot
+        return {"cpus": cpu_share, **dict(self.effective_needs(scheduling_class))}
 
     def effective_needs(self, scheduling_class: SchedulingClass) -> Needs:
         """Return the resources that a task of this class uses on this worker, excluding the per-slot CPU share."""
@@ -560,11 +546,16 @@ class KnownWorker:
     @property
     def load_lower_bound(self) -> float:
         """A lower bound on `load_with` for any class. The worker must offer slots."""
-        return (self.slots_taken + (0 if self._concurrent_calls else 1)) / self.offer.slots
+        return min((self.slots_taken + (0 if self._concurrent_calls else 1)) / self.offer.slots, self.calls.lowest_load)
+
+    @property
+    def is_at_attempt_limit(self) -> bool:
+        """Whether the worker holds as many tasks and abandoned calls as any worker may."""
+        return len(self.assigned) + self.calls.abandoned_count >= ATTEMPTS_MAX
 
     def has_capacity(self, load: float, load_limit: float) -> bool:
         """Whether the worker can take a task that raises its load to `load`, given the class's `load_max`."""
-        return load <= load_limit and len(self.assigned) < ATTEMPTS_MAX
+        return load <= load_limit and not self.is_at_attempt_limit
 
     def assign(self, task: Task) -> None:
         """Record that a task is placed on this worker, and charge it to the worker's capacity and to its limits."""
@@ -574,7 +565,7 @@ class KnownWorker:
         if task.record.memory_bytes == WHOLE_MACHINE:
             self.sole_task = task
         self.notify_count += task.scheduling_class.is_notify
-        self._count_resources(task.scheduling_class, 1)
+        self._count_resources(task, 1)
         self._policy.count_attempt(task.scheduling_class, 1)
 
     def start_delivery(self, task: Task) -> None:
@@ -604,18 +595,21 @@ class KnownWorker:
             self.sole_task = None
         task.scheduling_class.has_slow_results = False
         self.notify_count -= task.scheduling_class.is_notify
-        self._count_resources(task.scheduling_class, -1)
+        self._count_resources(task, -1)
         self._policy.count_attempt(task.scheduling_class, -1)
 
-    def _count_resources(self, scheduling_class: SchedulingClass, sign: int) -> None:
-        """Add (`sign` 1) or remove (-1) the resources of one task in `used`.
+    def _count_resources(self, task: Task, sign: int) -> None:
+        """Add (`sign` 1) or remove (-1) the resources of one task in `used`, and its call in `calls`.
 
-        Concurrent calls take CPUs by whole slots, and throttled calls take no share of them.
+        Concurrent calls take CPUs by whole slots.
         """
         used = self.used
-        if self._limiting_services and (service := self._limiting_services.get(scheduling_class.type)) is not None:
-            self._count_service_call(service, sign)
-        if self.slot_parts and (parts := self.slot_parts_for(scheduling_class)):
+        scheduling_class = task.scheduling_class
+        assert scheduling_class is not None
+        self._exclusive_count += sign * scheduling_class.is_exclusive
+        if (service := self.calls.limited.get(scheduling_class.type)) is not None:
+            (self.calls.add if sign > 0 else self.calls.remove)(service, task)
+        elif self.slot_parts and (parts := self.slot_parts_for(scheduling_class)):
             slots_before = slots_for_parts(self._concurrent_parts)
             self._concurrent_calls += sign
             self._concurrent_parts += sign * parts
@@ -627,16 +621,6 @@ class KnownWorker:
             used[name] = used.get(name, 0) + sign * amount
             if name in self.offer.devices:
                 self._device_layout = None
-
-    def _count_service_call(self, service: ServiceInfo, sign: int) -> None:
-        """Add (`sign` 1) or remove (-1) a call to a service. Calls beyond `max_concurrent` wait, and use no slot or
-        CPUs.
-        """
-        previous_count = self._service_calls.get(service.name, 0)
-        self._service_calls[service.name] = previous_count + sign
-        if previous_count > service.max_concurrent or previous_count + sign > service.max_concurrent:
-            self._throttled_count += sign
-            self.used["cpus"] = self.used.get("cpus", 0) - sign * self._cpus_per_slot
 
 
 def is_short(scheduling_class: SchedulingClass) -> bool:
@@ -675,8 +659,6 @@ class WorkerRegistry:
         # Workers that may have gained capacity since the last round.
         self.with_new_capacity: dict[int, KnownWorker] = {}
         self._slot_shares: dict[str, int] = {}  # by resource: the smallest share of one slot on any worker
-        # The latest declaration of each type in this term, oldest first. Outlives its instance, e.g. in a deployment.
-        self._declarations: dict[str, ServiceInfo] = {}
 
     def __iter__(self) -> Iterator[KnownWorker]:
         return iter(self._workers.values())
@@ -698,17 +680,6 @@ class WorkerRegistry:
             worker = self._workers[node_id] = KnownWorker(node_id, name or str(node_id), self)
         return worker
 
-    def declare(self, type: str, service: ServiceInfo) -> None:
-        """Remember the latest service definition for a task type, so it outlives its instance during a deployment."""
-        self._declarations.pop(type, None)
-        self._declarations[type] = service
-        if len(self._declarations) > DECLARATIONS_MAX:
-            del self._declarations[next(iter(self._declarations))]
-
-    def latest_declaration(self, type: str) -> ServiceInfo | None:
-        """Return the latest declaration of a service type or, if it was evicted, that of any worker offering it."""
-        return self._declarations.get(type) or next((it.services[type] for it in self if type in it.services), None)
-
     def count_totals(self) -> None:
         """Recompute the total slots and resources of all connected workers, if the cached totals were cleared.
 
@@ -721,7 +692,19 @@ class WorkerRegistry:
                     totals.update(worker.offer.capacity, slots=worker.offer.slots)
             self.policy.totals = dict(totals)
             self.policy.worker_count = sum(worker.is_connected for worker in self)
+            self.policy.set_service_pools(self._service_pools())
             self._count_slot_shares()
+
+    def _service_pools(self) -> dict[str, ServicePool]:
+        """Return the pool of each task type that takes no slot on any connected worker."""
+        connected = [worker for worker in self if worker.is_connected]
+        names: dict[str, str] = {}
+        capacities = Counter[str]()
+        for worker in connected:
+            names |= {type: service.info.name for type, service in worker.calls.limited.items()}
+            capacities.update({it.info.name: it.info.max_concurrent for it in worker.calls.limited.values()})
+        in_slots = {type for worker in connected for type in worker.types if worker.takes_slot(type)}
+        return {type: ServicePool(name, capacities[name]) for type, name in names.items() if type not in in_slots}
 
     def _count_slot_shares(self) -> None:
         """For each resource, cache the smallest amount per slot on any connected worker that has the resource.

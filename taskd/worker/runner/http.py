@@ -100,7 +100,7 @@ class HttpRunner:
             result=call.result,
             error=call.error,
             warnings=warnings,
-            retry_after_s=call.retry_after_s,
+            backoff_s_min=call.retry_after_s or 0.0,
             is_unavailable=call.is_unavailable and running.is_named_service,
             is_final=call.is_final,
         )

@@ -33,6 +33,7 @@ class LaunchedAttempt(Struct, eq=False):
     allocation: Allocation
     launched_at: float  # when the attempt was passed to the runner
     default_timeout_s: float = 0.0  # used if the task sets no timeout; nonzero only for HTTP calls
+    declared_retries: int = 0  # of its service or handler at the launch, if the task inherits them
     started_utc: float = 0.0
     started_awake_at: float = 0.0  # the start time on the Node.awake clock
     terminated_at: float = math.inf  # monotonic; when SIGTERM was first sent

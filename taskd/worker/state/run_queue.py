@@ -3,8 +3,8 @@
 Most attempts take a whole slot. Two kinds of handler calls take only parts of a shared slot (tasks/slots.py):
 concurrent calls of an async handler, and short calls, which queue up inside one process.
 
-The run queue also enforces each service's `max_concurrent`, so the limit holds regardless of which leader sent the
-calls.
+A call to a service with `max_concurrent` takes no slot, and waits in that service's own queue. The worker enforces the
+limit, so it holds regardless of which leader sent the calls.
 """
 
 from collections import Counter, deque
@@ -18,7 +18,7 @@ from taskd.core.tasks.devices import DeviceLoads, assigned_devices, device_varia
 from taskd.core.tasks.groups import GroupKey, task_group_key
 from taskd.core.tasks.slots import SLOT_PARTS, needs_own_process, slot_parts_by_type, slots_for_parts
 from taskd.core.tasks.spec import NOTIFY, NOTIFYING_MAX, SERVICE_TIMEOUT_S, TaskSpec
-from taskd.protocol.messages import AttemptDevices, AttemptKey, DeviceNames, Offer
+from taskd.protocol.messages import ATTEMPTS_MAX, AttemptDevices, AttemptKey, DeviceNames, Offer, ServiceInfo
 
 SHORT_CALL_S = 0.005  # Shorter handler calls share a slot, because waking a process costs more than many such calls.
 SHARED_WORK_S = 0.01  # Each process gets about this much work in short calls at a time.
@@ -35,6 +35,7 @@ class Allocation(Struct, frozen=True, gc=False):
     is_exclusive: bool = False
     is_concurrent: bool = False  # Concurrent and short calls use separate processes, and thus separate slots.
     service: str = ""  # the service whose concurrency limit the call counts against
+    is_limited_call: bool = False  # The service had such a limit at the start, so the call takes no slot.
 
 
 Startable = tuple[AttemptKey, TaskSpec, Allocation]
@@ -58,9 +59,9 @@ class RunQueue:
         self._waiting: deque[AttemptKey] = deque()
         self._specs: dict[AttemptKey, TaskSpec] = {}  # the specs of the waiting attempts
         self._notifications: deque[AttemptKey] = deque()  # `notify` attempts wait here, not in `_waiting`
-        # Calls whose service was at capacity, by service. They leave `_waiting` to avoid head-of-line blocking.
-        self._throttled: dict[str, deque[AttemptKey]] = {}
+        self._throttled: dict[str, deque[AttemptKey]] = {}  # the waiting calls of each service with `max_concurrent`
         self._in_flight_calls: Counter[str] = Counter()  # by service
+        self._limited_call_count = 0
         self._running_notify_count = 0
         self._exclusive_count = 0
         self._used: Counter[str] = Counter()
@@ -72,8 +73,9 @@ class RunQueue:
     def set_offer(self, offer: Offer) -> None:
         """Apply the worker's new offer: its slots, resources, handlers and services."""
         self.offer = offer
-        self._handler_types = frozenset(handler.type for handler in offer.handlers)
+        self._handlers = {handler.type: handler for handler in offer.handlers}
         self._services = offer.services_by_type()
+        self._abandoned_count = sum(service.abandoned_calls for service in offer.services)
         self._parts_by_type = slot_parts_by_type(offer)
         self._device_loads = DeviceLoads(offer.devices)
         for holder in self._device_holders.values():
@@ -99,10 +101,12 @@ class RunQueue:
         return dict(self._specs)
 
     def add(self, key: AttemptKey, spec: TaskSpec) -> None:
-        """Queue an attempt. An exclusive task needs all resources, and notifications wait in a separate queue."""
+        """Queue an attempt. An exclusive task needs all resources, and those without a slot wait in separate queues."""
         self._specs[key] = self._with_all_resources(spec) if spec.exclusive else spec
         if spec.type == NOTIFY:
             self._notifications.append(key)
+        elif (service := self._services.get(spec.type)) is not None and service.max_concurrent:
+            self._throttled.setdefault(service.name, deque()).append(key)
         else:
             self._waiting.append(key)
 
@@ -131,7 +135,7 @@ class RunQueue:
         if spec.type == NOTIFY:
             self._running_notify_count += 1
             return _NOTIFY_ALLOCATION
-        amounts = self._required_amounts(spec, is_short=False)
+        amounts = self._required_amounts(spec, takes_cpu_share=True)
         self._used.update(amounts)
         if devices := assigned_devices(spec):
             self._hold_devices(key, amounts, devices)
@@ -142,6 +146,7 @@ class RunQueue:
         """Free the slot and resources of an attempt whose processes have exited."""
         self._running_notify_count -= allocation.is_notify
         self._exclusive_count -= allocation.is_exclusive
+        self._limited_call_count -= allocation.is_limited_call
         for name, amount in allocation.amounts.items():
             self._used[name] -= amount
         if allocation.parts:
@@ -178,7 +183,7 @@ class RunQueue:
 
     def record_duration(self, type: str, duration_s: float) -> None:
         """Update the moving average of a handler's call duration."""
-        if type in self._handler_types:
+        if type in self._handlers:
             mean_s = self._mean_s.get(type, duration_s)
             self._mean_s[type] = mean_s + (duration_s - mean_s) * 0.1
 
@@ -189,15 +194,15 @@ class RunQueue:
         than fits. The returned specs list each attempt's devices in their environment.
         """
         startable: list[Startable] = []
-        running_count -= self._running_notify_count
+        slot_users = running_count - self._running_notify_count - self._limited_call_count
         if len(self._waiting) > SCANNED_MAX + 2 * len(self._specs):  # Most keys belong to discarded attempts.
             self._waiting = deque(key for key in self._waiting if key in self._specs)
+        if self._waiting:
+            startable += self._pop_startable_from(self._waiting, slot_users)
         for name, throttled in list(self._throttled.items()):
             startable += self._pop_startable_from(throttled, running_count + len(startable))
             if not throttled:
                 del self._throttled[name]
-        if self._waiting:
-            startable += self._pop_startable_from(self._waiting, running_count + len(startable))
         if self._notifications:
             startable += self._pop_notifications()
         return startable
@@ -205,8 +210,8 @@ class RunQueue:
     def _pop_startable_from(self, waiting: deque[AttemptKey], running_count: int) -> list[Startable]:
         """Dequeue the attempts in `waiting` that fit alongside `running_count` others, and reserve their resources.
 
-        The scan stops when no slot is free. Attempts that need unavailable resources keep their place in the queue, and
-        calls to a service at its concurrency limit move to that service's queue.
+        `running_count` counts only attempts in slots, unless `waiting` is a service's queue. The scan stops when the
+        slots or the service are full. Attempts that need unavailable resources keep their place in the queue.
         """
         startable: list[Startable] = []
         skipped: list[AttemptKey] = []
@@ -218,20 +223,19 @@ class RunQueue:
                 waiting.popleft()  # The attempt was cancelled or requeued.
                 continue
             service = self._services.get(spec.type)
-            if service is not None and 0 < service.max_concurrent <= self._in_flight_calls[service.name]:
-                if waiting is not self._waiting:
-                    break
-                self._throttled.setdefault(service.name, deque()).append(waiting.popleft())
-                continue
+            is_limited_call = service is not None and service.max_concurrent > 0
             is_concurrent = spec.type in self._parts_by_type and not needs_own_process(spec)
             slot_parts = self._parts_by_type[spec.type] if is_concurrent else self._estimate_slot_parts(spec.type)
-            has_slot = self._has_slot(slot_parts, is_concurrent, running_count + len(startable)) or self._needs_no_slot(
-                spec
-            )
-            if not self._exclusivity_allows(spec) or not has_slot:
+            others = running_count + len(startable)
+            if service is not None and is_limited_call:
+                has_capacity = self._has_service_capacity(service, others)
+            else:
+                has_capacity = self._has_slot(slot_parts, is_concurrent, others) or self._needs_no_slot(spec)
+            if not has_capacity or not self._exclusivity_allows(spec):
                 break
             waiting.popleft()
-            amounts = self._required_amounts(spec, is_short=slot_parts > 0)
+            takes_cpu_share = not is_limited_call and (not slot_parts or bool(spec.resources))
+            amounts = self._required_amounts(spec, takes_cpu_share=takes_cpu_share)
             if amounts and any(
                 self._used[name] + amount > self.offer.capacity.get(name, 0) for name, amount in amounts.items()
             ):
@@ -255,7 +259,9 @@ class RunQueue:
                 is_exclusive=spec.exclusive,
                 is_concurrent=is_concurrent,
                 service="" if service is None else service.name,
+                is_limited_call=is_limited_call,
             )
+            self._limited_call_count += is_limited_call
             if service is not None:
                 self._in_flight_calls[service.name] += 1
             if slot_parts:
@@ -265,18 +271,28 @@ class RunQueue:
         waiting.extendleft(reversed(skipped))
         return startable
 
+    def _has_service_capacity(self, service: ServiceInfo, running_count: int) -> bool:
+        """Whether one more call fits into the service, and alongside `running_count` attempts on this worker."""
+        is_full = self._in_flight_calls[service.name] + service.abandoned_calls >= service.max_concurrent
+        return not is_full and running_count + self._abandoned_count < ATTEMPTS_MAX
+
     def default_timeout_s(self, type: str) -> float:
         """Return the time limit for a task of this type that sets none, or 0 for no limit."""
         if (service := self._services.get(type)) is not None:
             return service.timeout_s
         return SERVICE_TIMEOUT_S if type == "http" else 0.0
 
+    def declared_retries(self, type: str) -> int:
+        """Return the retries that this worker's service or handler declares for a task type."""
+        declaration = self._services.get(type) or self._handlers.get(type)
+        return 0 if declaration is None else declaration.retries
+
     def _exclusivity_allows(self, spec: TaskSpec) -> bool:
         """Whether `spec` can start, given that an exclusive task must run alone.
 
-        Counting CPUs is not enough, because calls in shared slots reserve none.
+        Counting CPUs is not enough, because calls in shared slots or without a slot reserve none.
         """
-        return not self._exclusive_count and not (spec.exclusive and self._sharing_count)
+        return not self._exclusive_count and not (spec.exclusive and (self._sharing_count or self._limited_call_count))
 
     def _pop_notifications(self) -> Iterator[Startable]:
         """Dequeue `notify` attempts up to NOTIFYING_MAX. They need no slot, but the worker must be available."""
@@ -292,7 +308,7 @@ class RunQueue:
         Parts are proportional to the handler's mean duration, so that a full slot holds SHARED_WORK_S of work.
         """
         mean_s = self._mean_s.get(type, 1.0)  # A handler that has never run counts as slow.
-        if mean_s >= SHORT_CALL_S or type not in self._handler_types:
+        if mean_s >= SHORT_CALL_S or type not in self._handlers:
             return 0
         return (ceil(mean_s * (SHORT_CALLS_MAX / SHARED_WORK_S)) or 1) * (SLOT_PARTS // SHORT_CALLS_MAX)
 
@@ -316,17 +332,18 @@ class RunQueue:
     def could_run(self, spec: TaskSpec) -> bool:
         """Whether the task could run if this worker were idle. The offer may have changed since the task was sent."""
         offer = self.offer
-        is_supported = spec.type in offer.types or spec.type in self._handler_types or spec.type in self._services
+        is_supported = spec.type in offer.types or spec.type in self._handlers or spec.type in self._services
         if not is_supported or (offer.slots <= 0 and not self._needs_no_slot(spec)):
             return False
         return all(offer.capacity.get(name, 0) >= amount for name, amount in spec.resources.items())
 
-    def _required_amounts(self, spec: TaskSpec, *, is_short: bool) -> dict[str, int]:
-        """Return the resources to reserve. Short calls queue inside their processes and reserve none by default."""
-        if is_short and not spec.resources:
+    def _required_amounts(self, spec: TaskSpec, *, takes_cpu_share: bool) -> dict[str, int]:
+        """Return the resources to reserve. With `takes_cpu_share`, a task that requests no CPUs gets a slot's share."""
+        if not takes_cpu_share and not spec.resources:
             return {}
         amounts = {name: amount for name, amount in spec.resources.items() if amount > 0}
-        if "cpus" not in amounts and self.offer.slots:  # An unavailable worker has no slots but still resumes attempts.
+        # An unavailable worker has no slots but still resumes attempts.
+        if takes_cpu_share and "cpus" not in amounts and self.offer.slots:
             amounts["cpus"] = self.offer.capacity.get("cpus", 0) // self.offer.slots
         return amounts
 

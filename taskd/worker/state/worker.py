@@ -449,6 +449,8 @@ class Worker:
             self._attempt_deadlines.clear(("grace", key))
         self._newly_started.pop(key, None)
         reported = running.outcome_for_leader(finished)
+        if running.declared_retries:
+            reported = replace(reported, declared_retries=running.declared_retries)
         self._failing_groups.record_outcome(reported, running.spec)
         self._record_outcome(reported)
 
@@ -713,9 +715,9 @@ class Worker:
         startable = self._run_queue.pop_startable(len(self._running) - len(self._deliveries))
         if startable:
             for key, spec, allocation in startable:
-                self._running[key] = LaunchedAttempt(
-                    spec, allocation, now, self._run_queue.default_timeout_s(spec.type)
-                )
+                timeout_s = self._run_queue.default_timeout_s(spec.type)
+                retries = self._run_queue.declared_retries(spec.type) if spec.inherits_retries else 0
+                self._running[key] = LaunchedAttempt(spec, allocation, now, timeout_s, retries)
             self._effects.append(Start([LaunchRequest(key, spec) for key, spec, _ in startable]))
             if self._timers.get("idle") is None:
                 self._timers.set("idle", now + IDLE_CHECK_S)

@@ -326,7 +326,7 @@ async def test_host_header_overrides_url_host(calls: HttpHarness) -> None:
 
 
 async def test_retry_after_header_is_reported(calls: HttpHarness) -> None:
-    assert (await calls.run("busy")).report.retry_after_s == 20
+    assert (await calls.run("busy")).report.backoff_s_min == 20
 
 
 async def test_error_response_body_is_truncated(calls: HttpHarness) -> None:
