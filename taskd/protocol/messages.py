@@ -180,7 +180,7 @@ class TaskRow(MessageValue, frozen=True):
     record: bytes  # msgpack of a Record
     retried_as: bytes = b""  # the ID of this task's latest manual retry
     job_number: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0  # the number of a Slurm job; 0 for other tasks
-    notability: Annotated[int, Meta(ge=0, le=2)] = 0  # The retention mark: see core/tasks/history.py.
+    notability: Annotated[int, Meta(ge=0, le=3)] = 0  # The retention mark: see core/tasks/history.py.
 
     @property
     def commit_id(self) -> CommitId:

@@ -161,3 +161,76 @@ def test_on_failure_dependent_runs_after_any_outcome_but_success(simulation: Cor
     dependents = dependents or submit_dependents()
     assert list(map(simulation.state, dependents)) == [TaskState.CANCELLED, TaskState.RUNNING, TaskState.RUNNING]
     assert simulation.record(dependents[0]).reason.endswith("succeeded, and this task waited for a failure")
+
+
+# -- Skipped steps -----------------------------------------------------------------------------------------------------
+
+
+def after_failure(task_id: bytes) -> tuple[Condition, ...]:
+    return (Condition(task_id, allows_failure=True, allows_success=False),)
+
+
+def submit_step(simulation: CoreSimulation, conditions: tuple[Condition, ...], is_array: bool = False) -> bytes:
+    return simulation.submit_array(2, after=conditions) if is_array else simulation.submit(after=conditions)[0]
+
+
+@pytest.mark.parametrize("is_array", [False, True])
+@pytest.mark.parametrize("is_late", [False, True])
+def test_step_skipped_because_nothing_failed_does_not_count_as_a_failure(
+    simulation: CoreSimulation, is_array: bool, is_late: bool
+) -> None:
+    (first,) = simulation.submit()
+    if is_late:
+        simulation.exit_task(first)
+    fallback = submit_step(simulation, after_failure(first), is_array)
+    second_fallback = submit_step(simulation, after_failure(fallback))
+    behind_fallback = submit_step(simulation, after(fallback), is_array)
+    its_handler = submit_step(simulation, after_failure(behind_fallback))
+    cleanup = submit_step(simulation, after(second_fallback, allows_failure=True))
+    if not is_late:
+        simulation.exit_task(first)
+    assert {simulation.state(step) for step in (second_fallback, behind_fallback, its_handler)} == {TaskState.CANCELLED}
+    assert simulation.record(second_fallback).reason.endswith("was skipped")
+    assert simulation.state(cleanup) is TaskState.RUNNING
+
+
+@pytest.mark.parametrize("cause", ["failure", "cancellation"])
+def test_step_cancelled_by_a_real_failure_starts_its_error_handler(simulation: CoreSimulation, cause: str) -> None:
+    (first,) = simulation.submit()
+    second = submit_step(simulation, after(first))
+    handler = submit_step(simulation, after_failure(second))
+    if cause == "failure":
+        simulation.exit_task(first, Outcome.EXIT_NONZERO)
+    else:
+        simulation.cancel(second)
+    assert simulation.state(handler) is TaskState.RUNNING
+
+
+# -- Delays ------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_array", [False, True])
+def test_delay_counts_from_when_the_dependencies_are_met_also_across_a_restart(
+    simulation: CoreSimulation, is_array: bool
+) -> None:
+    (first,) = simulation.submit()
+    options = {"after": after(first), "delay_s": 30.0}
+    second = simulation.submit_array(2, **options) if is_array else simulation.submit(**options)[0]
+    simulation.run(40.0)
+    simulation.exit_task(first)
+    simulation.run(10.0)
+    simulation.kill(1)
+    simulation.restart(1)
+    simulation.run(19.0)
+    assert (simulation.state(second), len(simulation.started)) == (TaskState.SCHEDULED, 1)
+    simulation.run(2.0)
+    assert len(simulation.started) == (3 if is_array else 2)
+
+
+def test_deadline_still_counts_from_the_submission_during_a_delay(simulation: CoreSimulation) -> None:
+    (first,) = simulation.submit()
+    (second,) = simulation.submit(after=after(first), delay_s=10.0, deadline_utc=simulation.utc + 15.0)
+    simulation.run(10.0)
+    simulation.exit_task(first)
+    simulation.run(6.0)
+    assert simulation.state(second) is TaskState.EXPIRED

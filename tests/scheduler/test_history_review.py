@@ -7,7 +7,7 @@ from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.history import HAS_FILES
-from taskd.core.tasks.spec import FilesSpec, LeftoverFiles, Outcome, Report, ResultFiles
+from taskd.core.tasks.spec import Condition, FilesSpec, LeftoverFiles, Outcome, Report, ResultFiles
 from taskd.scheduler.leader import history_review, purge
 from tests.support.core_simulation import CoreSimulation
 
@@ -160,3 +160,52 @@ def test_history_is_scanned_once_a_day(monkeypatch: pytest.MonkeyPatch) -> None:
         simulation.leap(3600.0)
     assert sum(isinstance(it, fx.ReadRetained) and it.notability == HAS_FILES for it in reads) == 2
     assert sum(isinstance(it, fx.ReadExpired) and not it.after for it in reads) == 2
+
+
+# -- Failed calls ------------------------------------------------------------------------------------------------------
+
+
+def failed_call(simulation: CoreSimulation, outcome: Outcome = Outcome.EXCEPTION, **options: object) -> bytes:
+    (call,) = simulation.submit(1, "http", **options)
+    simulation.exit_task(call, outcome)
+    return call
+
+
+def test_failed_calls_and_the_steps_that_they_cancelled_are_retained_for_a_year(simulation: CoreSimulation) -> None:
+    (first,) = simulation.submit(1, "http")
+    (second,) = simulation.submit(after=(Condition(first),))
+    simulation.exit_task(first, Outcome.EXCEPTION)
+    (third,) = simulation.submit(1, "http", after=(Condition(second),))
+    (expired,) = simulation.submit(1, "unknown", deadline_utc=simulation.utc + 1)
+    retained = {first, second, third, expired, failed_call(simulation, Outcome.TIMEOUT)}
+    array = simulation.submit_array(2, type="http")
+    for index, outcome in enumerate((Outcome.EXCEPTION, Outcome.OK), 1):
+        simulation.exit_task(array_task_id(array, index), outcome)
+    retained |= {array, array_task_id(array, 1), array_task_id(array, 2)}
+
+    succeeded = failed_call(simulation, Outcome.OK)
+    simulation.submit(1, "http", after=(Condition(succeeded, allows_failure=True, allows_success=False),))
+    failed_call(simulation, is_from_schedule=True)
+    simulation.cancel(*simulation.submit(1, "unknown"))
+    (command,) = simulation.submit()
+    simulation.submit(1, "http", after=(Condition(command),))
+    simulation.exit_task(command, Outcome.EXIT_NONZERO)
+    simulation.run(YEAR_S - SLACK_S)
+    assert stored_ids(simulation) == retained
+    simulation.run(AGE_S + 3 * SLACK_S)
+    assert stored_ids(simulation) == set()
+
+
+def test_retried_call_is_retained_only_through_a_retry_that_failed(simulation: CoreSimulation) -> None:
+    fixed, broken = failed_call(simulation), failed_call(simulation)
+    failed_call(simulation, Outcome.OK, retry_of=fixed)
+    failed_again = failed_call(simulation, retry_of=broken)
+    simulation.run(AGE_S + 2 * SLACK_S)
+    assert stored_ids(simulation) == {failed_again}
+
+
+def test_failed_calls_go_first_when_their_owner_reaches_the_cap(simulation: CoreSimulation) -> None:
+    commands = {finished_task(simulation, Report(), 60.0) for _ in range(ROWS_MAX - 2)}
+    calls = [failed_call(simulation) for _ in range(5)]
+    simulation.run(2 * AGE_S + 3 * SLACK_S)
+    assert stored_ids(simulation) == commands | set(calls[-2:])

@@ -128,7 +128,7 @@ class ArrayTaskBuilder:
         self._array = array
         self._item_blocks = spec.array.items
         self._ranges = spec.array.index_ranges
-        self._template = replace(spec, array=None, not_before_utc=_NO_TIME, retry_of=b"", notify=None)
+        self._template = replace(spec, array=None, not_before_utc=_NO_TIME, delay_s=_NO_TIME, retry_of=b"", notify=None)
         fetch = spec.files.fetch if spec.files is not None else ()
         self._has_placeholders = any("{" in text for text in (spec.name, spec.shell, *spec.argv, *fetch))
         self._parameter_names = spec.array.names

@@ -158,11 +158,11 @@ class Condition(Struct, frozen=True, array_like=True, gc=False):
     """A dependency: the task `id` (or, for an array, its sweep) must finish in an allowed way."""
 
     id: bytes
-    allows_failure: bool = False  # Anything but success counts as a failure, including cancellation.
+    allows_failure: bool = False  # Anything but success counts, including cancellation, unless the task was skipped.
     allows_success: bool = True
 
     def is_satisfied(self, has_succeeded: bool | None) -> bool:
-        """Whether this outcome satisfies the condition. None means that the task was purged, so it is unknown."""
+        """Whether this outcome satisfies the condition. None means neither: the task was skipped, or purged."""
         if has_succeeded is None:
             return self.allows_success and self.allows_failure
         return self.allows_success if has_succeeded else self.allows_failure
@@ -639,6 +639,7 @@ class Record(Struct, array_like=True, gc=False):
     cancelled_by: str = ""  # the user who requested cancellation, if not the owner
     runs_alone: bool = False  # An attempt was lost with a shared process, and may have caused the failure.
     memory_bytes: int = 0  # the memory reserved for the task after an OOM kill. It only grows.
+    is_skipped: bool = False  # It was cancelled because a task that it depends on did not fail, or was skipped.
 
     @property
     def active_attempt(self) -> Attempt | None:

@@ -86,6 +86,11 @@ class Sweep:
         self.has_all_arrays = not (self.first.spec.retry_of or self.latest.row.retried_as)
         self.unfinished = [sweep_array for sweep_array in self.arrays if not sweep_array.is_finished]
 
+    @property
+    def latest_unskipped(self) -> SweepArray:
+        """The latest array that was not skipped, or the first if all were."""
+        return next((it for it in reversed(self.arrays) if not decode_record(it.row.record).is_skipped), self.first)
+
     @cached_property
     def current(self) -> dict[SweepArray, list[range]]:
         """The index ranges whose latest run is in each array, omitting arrays that retries fully superseded.

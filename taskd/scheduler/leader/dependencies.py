@@ -3,6 +3,9 @@
 Two sorted sets hold the conditions, at 65 bytes each, whether or not their tasks are in memory. A new leader builds the
 sets from the rows of unfinished tasks, and reads which upstream tasks have finished.
 
+A task that is cancelled because nothing failed is *skipped*, and so are the tasks cancelled behind it. Being skipped is
+neither a success nor a failure.
+
 An array's ID stands for its whole sweep, including retries created while a dependent is waiting.
 """
 
@@ -24,8 +27,9 @@ from taskd.core.tasks.arrays import (
     short_id,
 )
 from taskd.core.tasks.backlog import ID_BYTES
+from taskd.core.tasks.history import is_failed_call
 from taskd.core.tasks.packed_set import PackedSet
-from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition, TaskSpec
+from taskd.core.tasks.spec import CANCELLED, EXPIRED, FAILED, SUCCEEDED, TIMED_OUT, WAITING, Condition
 from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import TaskRow
@@ -37,6 +41,7 @@ from taskd.util.formats.limits import ARRAY_TASKS_MAX
 
 LISTED_TASKS_MAX = 3  # Per message.
 DEPENDENTS_PER_TICK = 1000  # Dependent tasks released or cancelled per tick.
+ROWS_PER_READ = 200
 PURGED = 0  # The pseudo-state of an upstream task that no longer has a row.
 _OUTCOME_TEXTS: dict[int, str] = {
     PURGED: "does not exist any more",
@@ -53,8 +58,32 @@ class _FinishedUpstream(Struct, frozen=True):
 
     id: bytes
     state: int  # a final state, or PURGED
-    spec: TaskSpec | None  # if it is known
+    task: Task | None  # None only if it succeeded or was purged. For a sweep, one of its arrays.
     cursor: bytes = b""  # the last condition processed, if the dependents take several ticks
+
+    @property
+    def is_skipped(self) -> bool:
+        return self.task is not None and self.task.record.is_skipped
+
+    @property
+    def has_succeeded(self) -> bool | None:
+        """The argument of `Condition.is_satisfied`."""
+        return None if self.state == PURGED or self.is_skipped else self.state == SUCCEEDED
+
+    @property
+    def stems_from_failed_call(self) -> bool:
+        """Whether the task is a failed call, or is retained because one cancelled it."""
+        task = self.task
+        if task is None:
+            return False
+        is_retained_step = task.record.reason_code == "dependency" and task.notability > 0 and not self.is_skipped
+        return is_retained_step or is_failed_call(task.spec, self.state)
+
+    def describe(self, user: str) -> str:
+        """Say how the task finished. Its name is included only if `user` owns it, because it may be hidden."""
+        spec = self.task.spec if self.task is not None else None
+        name = f" ({spec.name})" if spec is not None and spec.owner == user and spec.name else ""
+        return f"{task_label(self.id)}{name} {'was skipped' if self.is_skipped else _OUTCOME_TEXTS[self.state]}"
 
 
 class Dependencies:
@@ -170,7 +199,7 @@ class Dependencies:
         if task.state < SUCCEEDED:
             self._upstreams_to_read[task.id] = None  # Another scheduler has purged the task.
         elif self._conditions.starting_with(task.id, 1):
-            self._on_upstream_finished(task.id, task.state, task.spec, now)
+            self._on_upstream_finished(task.id, task.state, task, now)
         self._upstreams_to_read |= self._awaiting_retry.pop(task.id, {})
         if task.spec.array is not None:  # Some of the array's tasks may never have been materialized.
             conditions = self._conditions.starting_with(array_task_id_prefix(task.id), ARRAY_TASKS_MAX)
@@ -178,10 +207,13 @@ class Dependencies:
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
         """Process the states read for upstream tasks. The lifecycle reports unfinished ones when they finish."""
+        unsuccessful = []
         for task_id in ids:
             state = event.states.get(task_id)
             if state is not None:
-                if state >= SUCCEEDED:
+                if state > SUCCEEDED and not is_array(task_id):
+                    unsuccessful.append(task_id)
+                elif state >= SUCCEEDED:
                     self._on_upstream_finished(task_id, state, None, now)
             elif self._context.outbox.is_outdated(task_id, None):
                 self._upstreams_to_read[task_id] = None
@@ -192,13 +224,24 @@ class Dependencies:
                 pass  # The array task is not materialized yet.
             else:
                 self._on_missing(task_id, now)
+        for start in range(0, len(unsuccessful), ROWS_PER_READ):
+            page = unsuccessful[start : start + ROWS_PER_READ]
+            self._context.read_rows(page, partial(self._on_unsuccessful_read, page), now)
 
-    def _on_upstream_finished(self, upstream: bytes, state: int, spec: TaskSpec | None, now: float) -> None:
+    def _on_unsuccessful_read(self, ids: list[bytes], rows: dict[bytes, TaskRow], now: float) -> None:
+        """Process the rows of unsuccessful upstream tasks, which show why they finished."""
+        for task_id in ids:
+            if (row := rows.get(task_id)) is None:
+                self._on_missing(task_id, now)
+            else:
+                self._on_upstream_finished(task_id, row.state, Task.from_row(row), now)
+
+    def _on_upstream_finished(self, upstream: bytes, state: int, task: Task | None, now: float) -> None:
         """Queue a finished task so that its dependents are notified. For an array, first read its whole sweep."""
         if is_array(upstream):
             read_arrays(self._context, [upstream], partial(self._on_sweep_read, upstream), now)
         else:
-            self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
+            self._finished_upstreams.append(_FinishedUpstream(upstream, state, task))
 
     def _on_sweep_read(self, upstream: bytes, rows: dict[bytes, TaskRow], now: float) -> None:
         """Wait for any unfinished retry in a finished upstream array's sweep, or else read the sweep's outcome.
@@ -210,11 +253,12 @@ class Dependencies:
             self._awaiting_retry.setdefault(sweep.unfinished[0].id, {})[upstream] = None
             self._lifecycle.has_dependents = True
         elif sweep is not None and sweep.has_all_arrays:
-            read_final_state(self._context, sweep, partial(self._on_sweep_finished, upstream, sweep.first.spec))
+            array = Task.from_row(sweep.latest_unskipped.row)
+            read_final_state(self._context, sweep, partial(self._on_sweep_finished, upstream, array))
         else:
             self._on_missing(upstream, now)
 
-    def _on_sweep_finished(self, upstream: bytes, spec: TaskSpec, state: int | None, now: float) -> None:
+    def _on_sweep_finished(self, upstream: bytes, task: Task, state: int | None, now: float) -> None:
         """Queue a finished sweep so that its dependents are notified.
 
         `state` is None if some of its rows are missing.
@@ -222,7 +266,7 @@ class Dependencies:
         if state is None:
             self._on_missing(upstream, now)
         else:
-            self._finished_upstreams.append(_FinishedUpstream(upstream, state, spec))
+            self._finished_upstreams.append(_FinishedUpstream(upstream, state, task))
 
     def _on_missing(self, upstream: bytes, now: float) -> None:
         """Treat an upstream task without a row as purged, unless an unsynced scheduler may still have the row."""
@@ -240,7 +284,6 @@ class Dependencies:
         dependents = [
             (condition, task_id) for condition, task_id in map(_unpack, keys) if task_id + upstream in self._unmet
         ]
-        has_succeeded = None if finished.state == PURGED else finished.state == SUCCEEDED
 
         def notify(rows: dict[bytes, TaskRow], now: float) -> None:
             """Cancel each dependent whose condition has failed, and release each one that waits for nothing else."""
@@ -249,11 +292,14 @@ class Dependencies:
                 task = self._lifecycle.tasks.get(dependent)
                 if task is None or task.state is not WAITING or not self._unmet.discard(dependent + upstream):
                     continue  # The dependent finished in the meantime, or another leader released it.
-                if not condition.is_satisfied(has_succeeded):
-                    reason = (
-                        f"{_label_for_user(task.spec.owner, upstream, finished.spec)} {_OUTCOME_TEXTS[finished.state]}"
+                if not condition.is_satisfied(finished.has_succeeded):
+                    self._lifecycle.on_dependency_unmet(
+                        task,
+                        finished.describe(task.spec.owner),
+                        now_utc,
+                        is_skipped=finished.is_skipped or finished.state == SUCCEEDED,
+                        is_after_failed_call=finished.stems_from_failed_call,
                     )
-                    self._lifecycle.finish(task, CANCELLED, now_utc, reason, "dependency")
                 elif not self._unmet.starting_with(dependent, 1):
                     self._lifecycle.on_dependencies_met(task, now_utc)
 
@@ -276,10 +322,3 @@ def _unpack(key: bytes) -> tuple[Condition, bytes]:
 def task_label(task_id: bytes) -> str:
     """Return how messages refer to a task."""
     return f"task {array_task_index(task_id)} of a sweep" if is_array_task(task_id) else short_id(task_id)
-
-
-def _label_for_user(user: str, task_id: bytes, spec: TaskSpec | None) -> str:
-    """Return a task's short ID, plus its name if `user` owns it. Other users' task names may be hidden."""
-    if spec is not None and spec.owner == user and spec.name:
-        return f"{task_label(task_id)} ({spec.name})"
-    return task_label(task_id)

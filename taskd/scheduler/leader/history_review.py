@@ -13,7 +13,7 @@ from functools import partial
 from taskd.core.effects import ReadRetained
 from taskd.core.events import RetainedRead
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.history import HAS_FILES, NOT_RETAINED, WITHOUT_FILES, RetainedRow
+from taskd.core.tasks.history import MARK_PRECEDENCE, NOT_RETAINED, RetainedRow
 from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import CommitId, TaskRow
@@ -26,7 +26,7 @@ BATCH_ROWS = 200  # maximum number of full rows read per step
 
 
 class HistoryReview:
-    """One incremental pass over the retained tasks: first those with files, newest first, then the rest."""
+    """One incremental pass over the retained tasks: by the precedence of their marks, and then newest first."""
 
     def __init__(
         self, context: LeaderContext, retention: Retention, is_merging: Callable[[], bool], now: float
@@ -38,7 +38,7 @@ class HistoryReview:
         self._counted_before_utc = context.utc(now) - settings.finished_age_max_s  # newer tasks are always kept
         self._expired_before_utc = context.utc(now) - settings.history_age_max_s
         self._expired_commits = VersionVector(retention.commits_older_than(settings.history_age_max_s))
-        self._remaining_marks = deque((HAS_FILES, WITHOUT_FILES))
+        self._remaining_marks = deque(MARK_PRECEDENCE)
         self._cursor = b""  # start of the next page for `_remaining_marks[0]`
         self._retained_rows = Counter[str]()  # by owner
         self._checked_arrays: set[bytes] = set()

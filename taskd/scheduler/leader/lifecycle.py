@@ -11,7 +11,7 @@ from taskd.core.tasks import retry
 from taskd.core.tasks.arrays import array_task_id_prefix, is_array_task
 from taskd.core.tasks.backlog import Backlog
 from taskd.core.tasks.checkpoints import record_snapshots, snapshot_work_s
-from taskd.core.tasks.history import compute_retention_mark
+from taskd.core.tasks.history import FAILED_CALL, NOT_RETAINED, compute_retention_mark, stronger_mark
 from taskd.core.tasks.spec import (
     ASSIGNED,
     CANCELLED,
@@ -156,20 +156,36 @@ class TaskLifecycle:
         return True
 
     def on_dependencies_met(self, task: Task, now_utc: float) -> None:
-        """Queue a task whose dependencies are met, or schedule it if its start time is in the future."""
-        if task.spec.not_before_utc > now_utc:
-            task.record.due_utc = task.spec.not_before_utc
+        """Queue a task whose dependencies are met, or schedule it for its start time or the end of its delay."""
+        due_utc = max(task.spec.not_before_utc, now_utc + task.spec.delay_s)
+        if due_utc > now_utc:
+            task.record.due_utc = due_utc
             self.task_cache.move(task, SCHEDULED, now_utc)
             self._outbox.update(task)
         else:
             self._requeue(task, now_utc)
 
+    def on_dependency_unmet(
+        self, task: Task, reason: str, now_utc: float, *, is_skipped: bool, is_after_failed_call: bool
+    ) -> None:
+        """Cancel a waiting task whose dependencies can never be met.
+
+        It is retained with the failed call that caused this, so that a retry of that call can finish the chain.
+        """
+        task.record.is_skipped = is_skipped
+        self.finish(task, CANCELLED, now_utc, reason, "dependency")
+        if is_after_failed_call and not task.spec.is_from_schedule:
+            self._mark_retained(task, FAILED_CALL)
+
     def link_retry(self, task: Task, retry_id: bytes) -> None:
         """Record that `retry_id` retries this finished task, or some of this array's tasks.
 
-        The retry inherits the task's retention mark, so that it stays in the history as long as the failure does.
+        The retry inherits the task's retention mark, so that it stays in the history as long as the failure does. A
+        single failed call loses its mark instead, because the retry now stands for the undone work.
         """
         task.retried_as = max(task.retried_as, retry_id)
+        if task.notability == FAILED_CALL and task.spec.array is None:
+            task.notability = NOT_RETAINED
         if task.notability and retry_id in self.tasks:  # Otherwise the failure would outlive its successful retry.
             self._mark_retained(self.tasks[retry_id], task.notability)
         if task.finished_s:
@@ -485,7 +501,7 @@ class TaskLifecycle:
         else:
             self.task_cache.array_counts.close(task)
         self._outbox.update(task)
-        if retention_mark := compute_retention_mark(spec, task.record, now_utc):
+        if retention_mark := compute_retention_mark(spec, task.record, state, now_utc):
             self._mark_retained(task, retention_mark)
         if self.has_dependents:
             self.dependency_changes.append(task)
@@ -499,8 +515,8 @@ class TaskLifecycle:
         if is_array_task(task.id):
             counters = self.task_cache.array_counts.get(task.id)
             marked = counters.array if counters is not None else None
-        if marked is not None and marked.notability < retention_mark:
-            marked.notability = retention_mark
+        if marked is not None and (mark := stronger_mark(marked.notability, retention_mark)) != marked.notability:
+            marked.notability = mark
             self._outbox.amend(marked)
 
     def tick(self, now_utc: float) -> bool:

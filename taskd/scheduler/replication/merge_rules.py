@@ -14,6 +14,7 @@ from math import inf
 from msgspec.structs import replace
 
 from taskd.core.tasks.checkpoints import merge_origins, merge_snapshots
+from taskd.core.tasks.history import stronger_mark
 from taskd.core.tasks.size_limits import encode_record
 from taskd.core.tasks.spec import RAN_TWICE, Attempt, Outcome, Record, TaskState, decode_record
 from taskd.protocol.messages import CommitId, TaskRow, Term
@@ -53,6 +54,7 @@ def merge_rows(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
         row, winner = max(finished_versions, key=lambda version: _decision_rank(*version))
         attempts = _with_result_last(list(map(_close_as_lost, attempts)), TaskState(row.state), winner)
         record = Record(attempts, cancel_requested, 0.0, winner.reason, accepted, winner.decided, winner.reason_code)
+        record.is_skipped = winner.is_skipped
         state = row.state
         finished_s = row.finished_s
     else:
@@ -68,7 +70,7 @@ def merge_rows(mine: TaskRow, theirs: TaskRow, commit_id: CommitId) -> TaskRow:
     retried_as = max(mine.retried_as, theirs.retried_as)
     base = _row_with_valid_spec(mine, theirs)
     merged = replace(base, state=state, changed_s=changed_s, finished_s=finished_s, retried_as=retried_as)
-    notability = max(mine.notability, theirs.notability)
+    notability = stronger_mark(mine.notability, theirs.notability)
     return replace(merged, record=encode_record(record), notability=notability).with_commit_id(commit_id)
 
 
