@@ -1,11 +1,11 @@
-"""Checks that tasks with files are retained for a year, and that no task fails over inputs that may still arrive."""
+"""Checks which tasks are retained for a year, and that no task fails over inputs that may still arrive."""
 
 from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
 from taskd.core.settings import SchedulerSettings
-from taskd.core.tasks.spec import NO_INPUTS, decode_report
+from taskd.core.tasks.spec import FAILED_STATES, NO_INPUTS, NOTIFY, decode_report
 from taskd.protocol.messages import TaskRow
 from tests.sim.rows import record_of, spec_of
 from tests.sim.trace_format import short
@@ -25,15 +25,19 @@ def with_short_history(settings: SchedulerSettings, seed: int) -> SchedulerSetti
 
 
 def check_purge(sim: Simulation, host: Host, row: TaskRow) -> None:
-    """Check that a leader does not purge a task with result files too early."""
+    """Check that a leader does not purge a task with result files, or a failed call, too early."""
     spec = spec_of(row.spec)
     attempts = record_of(row.record).attempts
-    if spec.type != "command" or spec.is_from_schedule or spec.exec_of is not None or not attempts:
+    if spec.is_from_schedule or spec.exec_of is not None or host.settings.history_rows_max == FEW_ROWS:
         return
-    if decode_report(attempts[-1].report).files is None or host.settings.history_rows_max == FEW_ROWS:
+    if spec.type == "command" and attempts and decode_report(attempts[-1].report).files is not None:
+        what = "has returned files"
+    elif spec.type not in ("command", NOTIFY) and row.state in FAILED_STATES and not row.retried_as:
+        what = "is a failed call"
+    else:
         return
     if (age_s := sim.clocks.age_s(row)) < host.settings.history_age_max_s - 0.01:
-        raise Violation("50", f"{host.name} deletes {short(row.id)}, which has returned files, after {age_s:.1f} s")
+        raise Violation("50", f"{host.name} deletes {short(row.id)}, which {what}, after {age_s:.1f} s")
 
 
 def check_inputs(sim: Simulation, host: Host, row: TaskRow) -> None:

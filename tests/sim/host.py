@@ -267,7 +267,12 @@ class Host:
         self.stopped_for_s = stopped_for_s
         self.should_stop_tasks = self.is_ready
         self.sim.log_trace(self, "is stopped")
-        self.handle_event(ev.StopRequested(grace_s, keeps_tasks=self._keeps_tasks_at_term()))
+        self.handle_event(ev.StopRequested(grace_s, self._keeps_tasks_at_term(), self._call_wait_s))
+
+    @property
+    def _call_wait_s(self) -> float:
+        """How long a stop waits for calls. Half of the seeds interrupt them after the grace period."""
+        return 3.0 if self.sim.seed % 2 else 0.0
 
     def _keeps_tasks_at_term(self) -> bool:
         return not self.is_ready
@@ -277,7 +282,7 @@ class Host:
         if not self.should_stop_tasks:
             self.stopped_for_s = None
         self.sim.log_trace(self, "is restarted")
-        self.handle_event(ev.StopRequested(grace_s, keeps_tasks=True))
+        self.handle_event(ev.StopRequested(grace_s, keeps_tasks=True, call_wait_s=self._call_wait_s))
 
     def kill(self) -> None:
         """Send SIGKILL: in-memory state is lost, and the OS closes the connections."""

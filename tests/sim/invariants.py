@@ -337,6 +337,7 @@ class InvariantChecker:
         self.sim.payloads.check_row(host, row)
         self.sim.snapshots.check_row(host, row, commit_id)
         self.sim.shortages.on_row(row)
+        self.sim.services.check_row(host, row, commit_id)
         history.check_inputs(self.sim, host, row)
         self.sim.adoptions.on_row(host, row)
         self.sim.partitions.on_row(host, row, commit_id)
@@ -795,7 +796,7 @@ class InvariantChecker:
             raise Violation("33", f"{host.name} keeps {len(returned)} rejections of {short(row.id)}")
         if returned and row.state == TaskState.FAILED and not record.reason:
             failures = sum(attempt.outcome not in _NO_FAILURES for attempt in record.attempts)
-            if failures <= self.sim.services.allowed_retries(spec_of(row.spec), record.attempts[-1]):
+            if failures <= spec_of(row.spec).retries and not spec_of(row.spec).inherits_retries:
                 raise Violation("33", f"{host.name} fails {short(row.id)}, which has retries left")
 
     def _check_outcome(self, host: Host, ended: AttemptEnded) -> None:

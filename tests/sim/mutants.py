@@ -18,6 +18,7 @@ from taskd.core.deadlines import Deadlines
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks import backlog as backlog_module
 from taskd.core.tasks import checkpoints as checkpoints_module
+from taskd.core.tasks import history as history_module
 from taskd.core.tasks import retry
 from taskd.core.tasks import scheduling_class as class_module
 from taskd.core.tasks import size_limits as bounds_module
@@ -1177,8 +1178,8 @@ def fills_the_window_after_cancel(patch: Patch) -> None:
 def treats_array_as_whole_sweep(patch: Patch) -> None:
     """A dependent task starts once a retry succeeds, while the rest of the sweep is still running."""
 
-    def buggy(dependencies: Dependencies, upstream: bytes, state: int, spec: object, now: float) -> None:
-        dependencies._finished_upstreams.append(_FinishedUpstream(upstream, state, None))
+    def buggy(dependencies: Dependencies, upstream: bytes, state: int, task: Task | None, now: float) -> None:
+        dependencies._finished_upstreams.append(_FinishedUpstream(upstream, state, task))
 
     patch.set(Dependencies, "_on_upstream_finished", buggy)
 
@@ -1663,8 +1664,8 @@ def ignores_the_capacity_of_a_service(patch: Patch) -> None:
 
 
 @mutant
-def counts_throttled_calls_as_slots(patch: Patch) -> None:
-    """Calls that are waiting for their service take slots from other services."""
+def counts_calls_as_slots(patch: Patch) -> None:
+    """The leader counts the calls to a service with `max_concurrent` as busy slots."""
     patch.set(KnownWorker, "slots_taken", property(lambda worker: len(worker.assigned)))
 
 
@@ -1672,6 +1673,80 @@ def counts_throttled_calls_as_slots(patch: Patch) -> None:
 def places_calls_without_regard_to_capacity(patch: Patch) -> None:
     """The leader balances calls by slots alone, and leaves `max_concurrent` to the workers."""
     patch.set(KnownWorker, "load_with", lambda worker, _: (worker.slots_taken + 1) / worker.offer.slots)
+
+
+@mutant
+def calls_wait_for_slots_on_the_worker(patch: Patch) -> None:
+    """A worker starts a call only while it has a free slot."""
+    has_capacity = RunQueue._has_service_capacity
+
+    def buggy(run_queue: RunQueue, service: msg.ServiceInfo, running_count: int) -> bool:
+        return running_count < run_queue.offer.slots and has_capacity(run_queue, service, running_count)
+
+    patch.set(RunQueue, "_has_service_capacity", buggy)
+
+
+@mutant
+def calls_take_a_share_of_the_cpus(patch: Patch) -> None:
+    """The leader charges each call one slot's share of the CPUs."""
+    count_resources = KnownWorker._count_resources
+
+    def buggy(worker: KnownWorker, task: Task, sign: int) -> None:
+        count_resources(worker, task, sign)
+        if task.spec.type in worker.calls.limited:
+            worker.used["cpus"] = worker.used.get("cpus", 0) + sign * worker.slot_cpus
+
+    patch.set(KnownWorker, "_count_resources", buggy)
+
+
+@mutant
+def ignores_abandoned_calls(patch: Patch) -> None:
+    """A worker leaves abandoned calls to the leader."""
+    has_capacity = RunQueue._has_service_capacity
+
+    def buggy(run_queue: RunQueue, service: msg.ServiceInfo, running_count: int) -> bool:
+        return has_capacity(run_queue, replace(service, abandoned_calls=0), running_count)
+
+    patch.set(RunQueue, "_has_service_capacity", buggy)
+
+
+@mutant
+def forgets_the_declared_retries(patch: Patch) -> None:
+    """A worker does not report its service's retries."""
+    patch.set(RunQueue, "declared_retries", lambda *_: 0)
+
+
+@mutant
+def purges_failed_calls(patch: Patch) -> None:
+    """A failed call is deleted as soon as a successful one."""
+    patch.set(history_module, "is_failed_call", lambda *_: False)
+
+
+@mutant
+def counts_a_skipped_step_as_failed(patch: Patch) -> None:
+    """Every outcome but success satisfies `failed:`."""
+    patch.set(_FinishedUpstream, "has_succeeded", property(lambda upstream: upstream.state == TaskState.SUCCEEDED))
+
+
+@mutant
+def cancels_the_steps_behind_a_skipped_one(patch: Patch) -> None:
+    """Only the direct dependent of a successful task counts as skipped."""
+    on_unmet = TaskLifecycle.on_dependency_unmet
+
+    def buggy(lifecycle: TaskLifecycle, task: Task, *arguments: Any, is_skipped: bool, **options: bool) -> None:
+        is_fallback = not all(condition.allows_success for condition in task.spec.after)
+        on_unmet(lifecycle, task, *arguments, is_skipped=is_skipped and is_fallback, **options)
+
+    patch.set(TaskLifecycle, "on_dependency_unmet", buggy)
+
+
+@mutant
+def counts_the_delay_from_the_submission(patch: Patch) -> None:
+    """A step's delay passes while it waits for its dependencies."""
+    on_met = TaskLifecycle.on_dependencies_met
+    patch.set(
+        TaskLifecycle, "on_dependencies_met", lambda lifecycle, task, _: on_met(lifecycle, task, task.spec.submitted_s)
+    )
 
 
 @mutant

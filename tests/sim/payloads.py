@@ -60,8 +60,6 @@ FIELDS: dict[str, Any] = {
     "port": True,
     "is_from_schedule": True,
     "key_source": bytes(16),
-    "delay_s": 0.3,
-    "inherits_retries": True,
     "disables_timeout": True,
     "exec_of": ExecTarget(bytes(16), "1.1.1.1.1.00"),
 }

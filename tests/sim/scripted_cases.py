@@ -55,6 +55,7 @@ from tests.sim.script import (
     wait_for_sync,
     wait_until,
 )
+from tests.sim.services import SHOP
 from tests.sim.shortages import with_quick_preemption
 from tests.sim.simulation import Simulation
 from tests.sim.sweeps import new_array
@@ -1231,25 +1232,113 @@ def ignores_the_capacity_of_a_service(sim: Simulation) -> None:
 
 
 @scripted_case("56")
-def counts_throttled_calls_as_slots(sim: Simulation) -> None:
-    """On one worker, a service with capacity 2 and short calls has an older backlog than one with capacity 32 and long
-    calls.
-    """
-    small = msg.ServiceInfo("small", ("small",), max_concurrent=2)
-    large = msg.ServiceInfo("large", ("large",), max_concurrent=32)
-    _start_service_cluster(sim, {"small": [Plan((0.001,))] * 1200}, (small, large))
-    wait(sim, 0.05)
-    sim.placement.submit(TaskSpec("large", owner="web"), [Plan((3.0,))] * 32)
-    sim.services.expect_saturation(within_s=0.3)
-
-
-@scripted_case("56")
 def places_calls_without_regard_to_capacity(sim: Simulation) -> None:
     """Instances with capacities of 2 and 32 get just enough long calls to saturate both."""
     small, large = (msg.ServiceInfo("shop", ("shop",), max_concurrent=capacity) for capacity in (2, 32))
     _start_service_cluster(sim, {}, (small,), (large,))
     sim.placement.submit(TaskSpec("shop", owner="web"), [Plan((5.0,))] * 34)
     sim.services.expect_saturation(within_s=0.9)
+
+
+def _start_small_shop(sim: Simulation, retries: int = 0) -> Host:
+    """Start a scheduler and a worker whose service has more capacity than its two slots. Returns the worker."""
+    leader = sim.add(1, "scheduler")
+    start_schedulers(sim, leader)
+    worker = sim.add(11, "worker", slots=2)
+    worker.offer = replace(worker.offer, services=(replace(SHOP, retries=retries),))
+    worker.start()
+    wait_until(sim, lambda: 11 in leader.database.nodes, "the worker has registered")
+    return worker
+
+
+@scripted_case("56")
+def calls_wait_for_slots_on_the_worker(sim: Simulation) -> None:
+    """Calls arrive while long commands fill the slots."""
+    _start_small_shop(sim)
+    sim.services.run_busy_slots_scenario(are_calls_first=False)
+
+
+@scripted_case("56")
+def calls_take_a_share_of_the_cpus(sim: Simulation) -> None:
+    """Commands arrive while long calls fill a service."""
+    _start_small_shop(sim)
+    sim.services.run_busy_slots_scenario(are_calls_first=True)
+
+
+@scripted_case("56")
+def counts_calls_as_slots(sim: Simulation) -> None:
+    """Commands arrive while long calls fill a service."""
+    calls_take_a_share_of_the_cpus(sim)
+
+
+@scripted_case("55")
+def ignores_abandoned_calls(sim: Simulation) -> None:
+    """Short calls are prefetched to a service that is still working on two abandoned calls."""
+    sim.services.set_abandoned(_start_small_shop(sim), 2)
+    sim.placement.submit(TaskSpec(SHOP.types[0]), [Plan((0.05,))] * 20)
+    wait(sim, 2.0)
+
+
+@scripted_case("58")
+def forgets_the_declared_retries(sim: Simulation) -> None:
+    """A call without its own retries fails once, at a service that declares two."""
+    _start_small_shop(sim, retries=2)
+    spec = TaskSpec(SHOP.types[0], inherits_retries=True)
+    sim.placement.submit(spec, [Plan(outcomes=(Outcome.EXCEPTION, Outcome.OK))])
+    wait(sim, 3.0)
+
+
+@scripted_case("50")
+def purges_failed_calls(sim: Simulation) -> None:
+    """A call fails, and nobody retries it."""
+    leader = sim.add(1, "scheduler", settings=settings(finished_age_max_s=20.0))
+    start_schedulers(sim, leader)
+    sim.add(11, "worker").start()
+    submit(sim, [leader], [Plan(outcomes=(Outcome.EXCEPTION,))], type="http")
+    wait(sim, 70.0)
+
+
+def _submit_chain(sim: Simulation, *steps: tuple[Condition, float]) -> tuple[Host, Host, list[bytes]]:
+    """Submit a task of two seconds, and steps that each have this condition on the previous one and this delay.
+
+    Returns the leader, its standby and the IDs.
+    """
+    leader, standby = (sim.add(node_id, "scheduler") for node_id in (1, 2))
+    start_schedulers(sim, leader, standby)
+    sim.add(11, "worker").start()
+    ids = submit(sim, [leader, standby], [Plan((2.0,))])
+    for condition, delay_s in steps:
+        spec = TaskSpec("command", after=(replace(condition, id=ids[-1]),), delay_s=delay_s)
+        ids += sim.placement.submit(spec, [Plan()])
+        wait_for_state(sim, standby, ids[-1:], TaskState.WAITING)
+    return leader, standby, ids
+
+
+_AFTER_SUCCESS = Condition(b"")
+_AFTER_FAILURE = Condition(b"", allows_failure=True, allows_success=False)
+
+
+@scripted_case("13")
+def counts_a_skipped_step_as_failed(sim: Simulation) -> None:
+    """The first of three providers succeeds. Each of the others runs only if the previous one fails."""
+    _submit_chain(sim, (_AFTER_FAILURE, 0.0), (_AFTER_FAILURE, 0.0))
+    wait(sim, 3.0)
+
+
+@scripted_case("13")
+def cancels_the_steps_behind_a_skipped_one(sim: Simulation) -> None:
+    """A fallback that is not needed has a second step, which has an error handler."""
+    _submit_chain(sim, (_AFTER_FAILURE, 0.0), (_AFTER_SUCCESS, 0.0), (_AFTER_FAILURE, 0.0))
+    wait(sim, 3.0)
+
+
+@scripted_case("57")
+def counts_the_delay_from_the_submission(sim: Simulation) -> None:
+    """A step has a delay of five seconds, during which the leader dies."""
+    leader, standby, (_, delayed) = _submit_chain(sim, (_AFTER_SUCCESS, 5.0))
+    wait_for_state(sim, standby, [delayed], TaskState.SCHEDULED)
+    leader.kill()
+    wait_for_state(sim, standby, [delayed], TaskState.SUCCEEDED)
 
 
 @scripted_case("26")

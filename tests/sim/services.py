@@ -3,8 +3,10 @@
 They run once alongside other faults, where only the general invariants apply. After healing, one scenario checks
 limits. Uses a separate random generator.
 
-55. A worker never has more open calls to a service than its `max_concurrent`.
-56. While calls wait, every instance with free slots reaches its `max_concurrent`, also after a failover.
+55. A worker never has more open and abandoned calls to a service than its `max_concurrent`.
+56. While calls wait, every instance reaches its `max_concurrent`, also with busy slots and after a failover. Those
+    calls keep no task out of the slots.
+58. A call that inherits its retries fails only after using those of the instance that ran its last attempt.
 """
 
 from collections import Counter
@@ -14,14 +16,16 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from taskd.core import effects as fx
+from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.groups import FAILURE_THRESHOLD
 from taskd.core.tasks.retry import UNAVAILABLE_S_MAX
-from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState
-from taskd.protocol.messages import Offer, ServiceInfo
+from taskd.core.tasks.spec import ArraySpec, Backoff, Outcome, TaskSpec, TaskState, to_milli_units
+from taskd.protocol.messages import AttemptKey, CommitId, Offer, ServiceInfo, TaskRow
 from taskd.scheduler.leader.breakers import PROBE_PAUSE_S_MAX
 from taskd.scheduler.leader.prefetch import RECALL_WAITED_S
 from tests.sim.processes import Plan
+from tests.sim.rows import key_of, record_of, spec_of
 from tests.sim.sweeps import new_array
 from tests.sim.trace_format import short
 from tests.sim.violation import Violation
@@ -33,7 +37,8 @@ if TYPE_CHECKING:
 # Each phase has a separate owner, so that it starts with closed breakers.
 FAULT_PHASE_CALL = TaskSpec("http", owner="shop", backoff=Backoff(initial_s=0.05))
 CALL = replace(FAULT_PHASE_CALL, owner="web")
-SHOP = ServiceInfo("shop", ("shop.mail", "shop.invoice"), max_concurrent=1)
+SHOP = ServiceInfo("shop", ("shop.mail", "shop.invoice"), max_concurrent=3)
+LONG_CALL_S = 12.0
 BAD_INPUT = Plan((0.001,), (Outcome.EXCEPTION,))
 INSTANT = Plan((0.005,))
 TASKS = 120
@@ -59,6 +64,7 @@ class Services:
         self._random = Random(sim.seed ^ 0x5E41CE)
         self._forced_outcomes: dict[int, Outcome] = {}  # The outcome of every task on a broken worker, by node ID.
         self._starts: list[Start] = []
+        self._declared_retries: dict[AttemptKey, int] = {}  # Of the instance that ran each call.
         self._peak_open_calls: Counter[tuple[int, str]] = Counter()  # By node ID and service name.
 
     @property
@@ -67,28 +73,44 @@ class Services:
 
     def on_launched(self, host: Host, launch: fx.LaunchRequest) -> Outcome | None:
         """Record a launch. If the worker is broken for this task, return the outcome that it fails with immediately."""
-        self._check_capacity(host, launch.spec)
+        self._check_capacity(host, launch)
         if launch.spec.owner not in (FAULT_PHASE_CALL.owner, CALL.owner):
             return None
         self._starts.append(Start(self._sim.engine.now, host.node_id, launch.key.task_id))
         return self._forced_outcomes.get(host.node_id)
 
-    def _check_capacity(self, host: Host, spec: TaskSpec) -> None:
-        service = next((it for it in host.offer.services if spec.type in it.types), None)
+    def _check_capacity(self, host: Host, launch: fx.LaunchRequest) -> None:
+        assert host.node.worker is not None
+        service = host.node.worker.offer.services_by_type().get(launch.spec.type)
         if service is None:
             return
+        self._declared_retries[launch.key] = service.retries
         open_calls = 1 + sum(it.launch.spec.type in service.types for it in host.processes.running.values())
-        if open_calls > service.max_concurrent:
+        if open_calls + service.abandoned_calls > service.max_concurrent:
             raise Violation(
                 "55",
-                f"{host.name} makes {open_calls} concurrent calls to a service limited to {service.max_concurrent}",
+                f"{host.name} has {open_calls} open and {service.abandoned_calls} abandoned calls to a service limited "
+                f"to {service.max_concurrent}",
             )
         key = (host.node_id, service.name)
         self._peak_open_calls[key] = max(self._peak_open_calls[key], open_calls)
 
+    def check_row(self, host: Host, row: TaskRow, commit_id: CommitId) -> None:
+        """Check that a leader does not fail a call that has inherited retries left."""
+        if row.state != TaskState.FAILED or not spec_of(row.spec).inherits_retries:
+            return
+        record = record_of(row.record)
+        last = record.attempts[-1]
+        if record.decided == commit_id and last.outcome is Outcome.EXCEPTION:
+            failures = sum(attempt.outcome in (Outcome.EXCEPTION, Outcome.TIMEOUT) for attempt in record.attempts)
+            if failures <= (retries := self._declared_retries.get(key_of(row, last), 0)):
+                raise Violation("58", f"{host.name} fails {short(row.id)} after {failures} of {retries + 1} attempts")
+
     def with_services(self, offer: Offer) -> Offer:
-        """Add a service to a worker's offer, if this simulation has services."""
-        return replace(offer, services=(SHOP,)) if self.is_enabled else offer
+        """Add a service to a worker's offer, if this simulation has services. Instances declare different retries."""
+        if not self.is_enabled:
+            return offer
+        return replace(offer, services=(replace(SHOP, retries=self._random.choice((0, 1, 2))),))
 
     # -- Alongside other faults ----------------------------------------------------------------------------------------
 
@@ -103,8 +125,11 @@ class Services:
             plans = random.choices((INSTANT, BAD_INPUT, Plan((1.5,))), (7, 2, 1), k=12)
             engine.at(at, self._sim.placement.submit, spec, plans)
             engine.at(at + random.choice((0.0, 0.02, 1.0)), self._break_temporarily)
+            engine.at(at + random.choice((0.0, 0.02, 1.0)), self._abandon_temporarily)
             for type in SHOP.types:
-                engine.at(at, self._sim.placement.submit, replace(spec, type=type), plans[:6])
+                resources = random.choice(({}, {}, {"cpus": to_milli_units(1)}))
+                call = replace(spec, type=type, inherits_retries=not spec.retries, resources=resources)
+                engine.at(at, self._sim.placement.submit, call, plans[:6])
         for host in self._workers:
             host.offer = self.with_services(host.offer)
 
@@ -113,6 +138,18 @@ class Services:
         self._forced_outcomes[node_id] = self._random.choice((Outcome.EXCEPTION, Outcome.UNAVAILABLE))
         self._sim.count_fault("broken_service")
         self._sim.engine.after(self._random.choice((0.5, 5.0)), self._forced_outcomes.pop, node_id, None)
+
+    def _abandon_temporarily(self) -> None:
+        host = self._random.choice(self._workers)
+        self.set_abandoned(host, self._random.randint(1, SHOP.max_concurrent))
+        self._sim.count_fault("abandoned_calls")
+        self._sim.engine.after(self._random.choice((0.5, 5.0)), self.set_abandoned, host, 0)
+
+    def set_abandoned(self, host: Host, count: int) -> None:
+        """Make a worker offer its services with `count` abandoned calls each."""
+        services = tuple(replace(service, abandoned_calls=count) for service in host.offer.services)
+        host.offer = replace(host.offer, services=services)
+        host.deliver(host.handle_event, ev.OfferChanged(host.offer))
 
     # -- After healing -------------------------------------------------------------------------------------------------
 
@@ -124,9 +161,11 @@ class Services:
         self._forced_outcomes.clear()
         random = self._random
         scenario = random.choice(
-            ("jump", "jump", "breakdown", "breakdown", "run_bad_input_sweep", "run_bad_input_calls", "maintenance")
+            ("jump", "breakdown", "busy_slots") * 2 + ("run_bad_input_sweep", "run_bad_input_calls", "maintenance")
         )
-        if scenario == "jump":
+        if scenario == "busy_slots":
+            self.run_busy_slots_scenario(are_calls_first=random.random() < 0.5)
+        elif scenario == "jump":
             self.run_slowdown_scenario(
                 urgent_after_s=random.choice((0.0, 0.3, 1.2)), long_s=random.choice((0.4, 0.9, 2.0))
             )
@@ -138,6 +177,22 @@ class Services:
             self.run_maintenance_scenario(random.choice((3.0, 20.0)))
         else:
             self.run_bad_input_sweep()
+
+    def run_busy_slots_scenario(self, *, are_calls_first: bool) -> None:
+        """Check that long calls fill every service while long commands fill every slot."""
+        sim = self._sim
+        calls = TaskSpec(SHOP.types[0], owner=CALL.owner), SHOP.max_concurrent * len(self._workers)
+        commands = TaskSpec("command", owner=CALL.owner), sum(host.offer.slots for host in self._workers)
+        ids: list[bytes] = []
+
+        def have_started() -> bool:
+            return all(map(sim.checker.launch_count, ids))
+
+        for spec, count in (calls, commands) if are_calls_first else (commands, calls):
+            ids += sim.placement.submit(spec, [Plan((LONG_CALL_S,))] * count)
+            if not sim.placement.run_until(have_started, LONG_CALL_S / 2.5):
+                raise Violation("56", f"tasks of the type {spec.type} wait although their capacity is free")
+        self._wait_for(ids)
 
     def run_slowdown_scenario(self, urgent_after_s: float, long_s: float) -> None:
         """Check that an urgent call overtakes prefetched calls that turned out to be slow."""

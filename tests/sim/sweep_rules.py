@@ -1,10 +1,10 @@
-"""Checks invariants 13 to 16, which cover arrays, array tasks and dependencies.
+"""Checks invariants 13 to 16 and 57, which cover arrays, array tasks and dependencies.
 
 Each commit is checked when it is requested, against what its leader knows: its disk plus the commit itself.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from taskd.core import effects as fx
 from taskd.core.tasks.arrays import (
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from tests.sim.invariants import InvariantChecker
 
 Find = Callable[[bytes], TaskRow | None]
+End = Literal["success", "failure", "skipped"]
 _HAS_CONDITIONS = b"\xa5after"  # Occurs in the msgpack encoding of a spec that has conditions.
 
 
@@ -48,12 +49,21 @@ def conditions_of(row: TaskRow) -> tuple[Condition, ...]:
     return spec_of(row.spec).after if _HAS_CONDITIONS in row.spec and not is_array_task(row.id) else ()
 
 
-def holds(condition: Condition, find: Find) -> bool | None:
-    """Return whether a condition holds, or None if the upstream task is unfinished or missing."""
-    is_success = has_succeeded(condition.id, find)
+def allows(condition: Condition, end: End) -> bool:
+    if end == "skipped":
+        return condition.allows_success and condition.allows_failure
+    return condition.allows_success if end == "success" else condition.allows_failure
+
+
+def end_of(task_id: bytes, find: Find) -> End | None:
+    """Return how a task or a whole sweep finished, or None if it is unfinished or incomplete."""
+    is_success = has_succeeded(task_id, find)
     if is_success is None:
         return None
-    return condition.allows_success if is_success else condition.allows_failure
+    rows = arrays_of_sweep(task_id, find) if is_array(task_id) else [find(task_id)]
+    if all(row is not None and record_of(row.record).is_skipped for row in rows):
+        return "skipped"
+    return "success" if is_success else "failure"
 
 
 def arrays_of_sweep(array_id: bytes, find: Find) -> list[TaskRow]:
@@ -106,7 +116,9 @@ class SweepRules:
         # (task, upstream) pairs whose upstream was already gone at submission.
         self._missed: dict[tuple[bytes, bytes], None] = {}
         # Sweep results from before a retry reopened the sweep. A leader may have read one just in time.
-        self._earlier_results: set[tuple[bytes, bool | None]] = set()
+        self._earlier_results: set[tuple[bytes, End | None]] = set()
+        self._finished_utc: dict[bytes, float] = {}  # When each task first finished, on any leader.
+        self._past_delay: set[bytes] = set()
 
     def check_commit(self, host: Host, commit: fx.Commit, commit_id: CommitId) -> None:
         written = {row.id: row for row in (*commit.inserted, *commit.updated)}
@@ -117,11 +129,14 @@ class SweepRules:
 
         for row in (*written.values(), *commit.replicated):
             if is_array(row.id) and row.id in rows:
-                end = has_succeeded(row.id, rows.get)
+                end = end_of(row.id, rows.get)
                 self._earlier_results.update((array.id, end) for array in arrays_of_sweep(row.id, rows.get))
+        for row in filter(is_final, written.values()):
+            self._finished_utc[row.id] = min(row.finished_s, self._finished_utc.get(row.id, row.finished_s))
         for row in written.values():
             if conditions_of(row):
                 self._check_conditions(host, row, find, commit_id)
+                self._check_delay(host, row)
             if is_array(row.id) and is_final(row) and record_of(row.record).decided == commit_id:
                 self._check_array_finished(host, row, find)
         self._check_new_array_tasks(host, commit.inserted, find, commit_id)
@@ -158,13 +173,29 @@ class SweepRules:
                 raise Violation(
                     "13", f"{host.name} cancels {short(row.id)}, although it may still wait for {upstreams}"
                 )
+            unmet_ends = {end for it in conditions for end in self._ends(it, find) if not allows(it, end)}
+            if record.is_skipped not in {end != "failure" for end in unmet_ends}:
+                verdict = "skipped" if record.is_skipped else "cancelled by a failure"
+                raise Violation("13", f"{host.name} records {short(row.id)} as {verdict} after {sorted(unmet_ends)}")
 
-    def _verdicts(self, condition: Condition, find: Find) -> set[bool | None]:
-        allowed = {True: condition.allows_success, False: condition.allows_failure}
-        return {
-            holds(condition, find),
-            *(allowed[end] for end in allowed if (condition.id, end) in self._earlier_results),
-        }
+    def _check_delay(self, host: Host, row: TaskRow) -> None:
+        """Check that no leader queues a task before its delay has passed since its last dependency finished."""
+        if row.state in (TaskState.WAITING, TaskState.SCHEDULED) or is_final(row) or row.id in self._past_delay:
+            return
+        self._past_delay.add(row.id)
+        spec = spec_of(row.spec)
+        met_utc = max(self._finished_utc.get(it.id, 0.0) for it in spec.after)
+        if spec.delay_s and host.utc() < met_utc + spec.delay_s - self._checker.sim.clock_error_s - 0.001:
+            raise Violation("57", f"{host.name} queues {short(row.id)} before its delay has passed")
+
+    def _ends(self, condition: Condition, find: Find) -> set[End]:
+        """Return how the upstream task has finished, and how its sweep had finished before any retry."""
+        ends: tuple[End, ...] = ("success", "failure", "skipped")
+        current = end_of(condition.id, find)
+        return {end for end in ends if end == current or (condition.id, end) in self._earlier_results}
+
+    def _verdicts(self, condition: Condition, find: Find) -> set[bool]:
+        return {allows(condition, end) for end in self._ends(condition, find)}
 
     def _is_satisfied(self, condition: Condition, find: Find, is_gone: bool) -> bool:
         if True in self._verdicts(condition, find) or (

@@ -23,6 +23,7 @@ from tests.sim.sweep_rules import array_of, arrays_of_sweep, current_array_tasks
 if TYPE_CHECKING:
     from tests.sim.simulation import Simulation
 
+DELAY_S = 1.5
 REFERENCED_TASKS = 3  # How many tasks per array may be cancelled or depended on individually.
 
 
@@ -39,6 +40,8 @@ def submit_linked(sim: Simulation, timeout_s: float) -> None:
     referenceable_ids: list[bytes] = []
     for _ in range(random.choice((1, 1, 2, 5))):
         spec = replace(clients.draw_spec(), after=_draw_conditions(sim, referenceable_ids))
+        if spec.after and len(clients.ids) % 3 == 0:
+            spec = replace(spec, delay_s=DELAY_S, not_before_utc=0.0)
         if random.random() < 0.5:
             new = ev.NewTask(sim.new_id(), spec, encode(spec))
             sim.plans[new.id] = clients.draw_plan()
@@ -47,7 +50,7 @@ def submit_linked(sim: Simulation, timeout_s: float) -> None:
             retried, array = (_draw_retry(sim) if random.random() < 0.4 else None) or (b"", _draw_array(sim))
             # A retry that waited for its own sweep would deadlock. The API gives it the first array's conditions.
             spec = replace(spec, deadline_utc=0.0, retry_of=retried, after=() if retried else spec.after)
-            new = new_array(sim, spec, array)
+            new = new_array(sim, spec if spec.after else replace(spec, delay_s=0.0), array)
             numbers = list(indexes_from(array, 0))
             scale = 4 / (4 + len(numbers))  # Shorten the tasks of large arrays to save time.
             for number in numbers:
@@ -122,5 +125,5 @@ def _draw_conditions(sim: Simulation, earlier: list[bytes]) -> tuple[Condition, 
         candidates = earlier if earlier and kind < 0.6 else older
         upstream = random.choice(candidates) if candidates and kind < 0.97 else sim.new_id()
         roll = random.random()
-        conditions[upstream] = Condition(upstream, allows_failure=roll < 0.4, allows_success=roll >= 0.15)
+        conditions[upstream] = Condition(upstream, allows_failure=roll < 0.5, allows_success=roll >= 0.3)
     return tuple(conditions.values())
