@@ -185,3 +185,62 @@ async def test_cluster_status_lists_both_task_visibility_settings_if_node_and_le
     assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all"]
     service.reads_only_own_tasks = True
     assert (await service.call("GET", "/v1/cluster"))[1]["read"] == ["all", "own"]
+
+
+async def test_hidden_result_is_an_error_or_omitted_but_never_null() -> None:
+    service = FakeService()
+    service.reads_only_own_tasks = True
+    task = await service.add({"type": "resize"})
+    array = await service.add({"argv": ["true"], "array": {"items": ["a", "b"]}})
+    service.finish(task, Report(result=b"17"))
+    for target in (
+        f"{task}/result",
+        f"{task}/result?wait=1",
+        f"{task}/results",
+        f"{array}/results",
+        f"{array}.1/results",
+    ):
+        status, rejection = await service.call("GET", f"/v1/tasks/{target}", caller=BOB)
+        assert (status, "belongs to alice" in rejection["error"]["message"]) == (403, True), target
+    _, waited = await service.call("POST", "/v1/tasks/wait", {"ids": [task]}, BOB)
+    lines = waited["results"]
+    for hidden in (task, array):
+        lines += (await service.call("GET", f"/v1/tasks/{hidden}/results?with_hidden=1", caller=BOB))[1]
+    assert [(line["state"], line["hidden"], "result" in line) for line in lines] == [
+        (state, True, False) for state in ("succeeded", "succeeded", "queued", "queued")
+    ]
+    for caller in (ALICE, ROOT):
+        _, result = await service.call("GET", f"/v1/tasks/{task}/result", caller=caller)
+        assert (result["result"], result["hidden"]) == (17, False)
+
+
+@pytest.mark.parametrize("target", ["/v1/tasks", "/v1/tasks?wait=0.01", "/v1/tasks/plan"])
+@pytest.mark.parametrize(
+    ("is_private", "caller", "count"), [(True, BOB, 1), (True, ROOT, 1), (True, ALICE, 0), (False, BOB, 0)]
+)
+async def test_dependency_on_hidden_task_warns(target: str, is_private: bool, caller: Caller, count: int) -> None:
+    service = FakeService()
+    service.reads_only_own_tasks = is_private
+    upstream = await service.add()
+    tasks = [{"argv": ["true"], "name": "first", "after": [upstream]}, {"argv": ["true"], "after": ["@first"]}]
+    status, response = await service.call("POST", target, tasks, caller)
+    assert status == 200
+    assert [warning.endswith(f"{upstream[-8:]} of alice") for warning in response["warnings"]] == [True] * count
+
+
+async def test_http_headers_and_query_are_masked_even_if_all_tasks_are_readable() -> None:
+    service = FakeService()
+    http = {"url": f"http://{CANARY}@shop/mail?key={CANARY}", "headers": {"Authorization": CANARY}}
+    task = await service.add({"http": http})
+    service.finish(task, Report(), Outcome.EXCEPTION, TaskState.FAILED)
+    for route in ROUTES:
+        if route.resumes != "events":  # `collect_responses` puts the canary into the events.
+            assert CANARY not in await collect_responses(route, service, [task], BOB), route.path
+    _, detail = await service.call("GET", f"/v1/tasks/{task}", caller=BOB)
+    assert (detail["http"]["url"], detail["http"]["headers"]) == (
+        "http://***@shop/mail?***",
+        {"Authorization": "(hidden)"},
+    )
+    for caller in (ALICE, ROOT):
+        _, detail = await service.call("GET", f"/v1/tasks/{task}", caller=caller)
+        assert detail["http"].items() >= http.items()

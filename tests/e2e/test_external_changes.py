@@ -56,7 +56,7 @@ def test_status_reports_config_file_changes_until_reload_or_restart_applies_them
     config = tmp_path / "taskd.toml"
     config.write_text("")
     head = fresh.add("head", "scheduler,worker", "--config", str(config), env=NO_MDNS).start()
-    config.write_text('[worker]\nlabels = { room = "b" }\n[api]\nread = "own"')
+    config.write_text('[worker]\nlabels = { room = "b" }\n[api]\nread = "all"')
     assert_in_status(head, "head: changed settings need a reload: worker.labels")
     assert reload(head) == (0, "taskd: these changed settings need a restart: api.read")
     assert [it["text"] for it in problems_of(head, "configuration")] == ["changed settings need a restart: api.read"]

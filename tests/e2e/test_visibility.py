@@ -1,4 +1,4 @@
-"""`[api] read = "own"` on a real daemon: no command or route reveals the contents of Ana's tasks to Ben."""
+"""Default settings on a real daemon: no command or route reveals the contents of Ana's tasks to Ben."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,7 +20,7 @@ def home(tmp_path: Path) -> Iterator[Path]:
     """The configuration directory of a running daemon."""
     (tmp_path / "taskd.toml").write_text(
         f'[node]\nkey_file = "{tmp_path}/key"\n[worker]\nslots = 2\ntask_user = "self"\n'
-        f'[api]\nread = "own"\nlisten = ["127.0.0.1:{free_port()}"]\n'
+        f'[api]\nlisten = ["127.0.0.1:{free_port()}"]\n'
     )
     daemon = Daemon(
         tmp_path / "node", tmp_path / "key", "scheduler,worker", "--config", str(tmp_path / "taskd.toml"), env=LOOPBACK
@@ -47,7 +47,7 @@ def test_task_details_are_hidden_from_other_users(home: Path, taskd: Taskd) -> N
     failed = taskd("submit", *ana, *options, "--", "sh", "-c", script).out.strip()
     assert taskd("wait", *ana, failed).code == 3
     pending = taskd("submit", *ana, *options, "--software", SECRET_WORD, "-q", "--", SECRET_WORD).out.strip()
-    assert taskd("submit", *ana, "--type", SECRET_WORD).code == 0
+    assert taskd("submit", *ana, "--type", "unserved", "--name", SECRET_WORD).code == 0
     array = taskd("submit", *ana, *options, "-q", "--array", "1-3", "--", "echo", SECRET_WORD, "{}").out.strip()
     taskd("wait", *ana, array)
     assert SECRET_WORD in taskd("logs", *ana, failed).out
@@ -70,6 +70,10 @@ def test_task_details_are_hidden_from_other_users(home: Path, taskd: Taskd) -> N
     outputs += [taskd(*args, *ben) for args in (("list", "--all"), ("list", "--in", array), ("status",), ("doctor",))]
     outputs += [taskd("status", "--json", *ben), taskd("queue", "list", *ben)]
     assert taskd("list", *ben, "--name", SECRET_WORD, "--json").out == ""
+    outputs += [
+        taskd(*args, *ben) for args in (("service", "list", "--json"), ("usage", "--json"), ("wait", f"{array}.1-2"))
+    ]
+    assert [output.code for output in outputs[-3:]] == [0, 0, 0]
     after = ("run", *ben, "--after", f"any:{failed}", "--after", array, "--", "sh", "-c", 'cat "$TASKD_INPUTS"')
     outputs.append(taskd(*after))
     assert outputs[-1].out.count('"state"') == 4
