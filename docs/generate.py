@@ -238,7 +238,7 @@ def limits_page() -> Iterator[str]:
                 f"{eviction.PRESSURE_PERCENT}%, at most {format_size(eviction.PRESSURE_BYTES_MAX)}",
             ),
             ("connected peers per node", mesh.PEERS_MAX),
-            ("concurrent tasks per worker", messages.ATTEMPTS_MAX),
+            ("concurrent tasks and calls per worker", messages.ATTEMPTS_MAX),
             ("services per worker, counted separately for settings and registrations", limits.SERVICES_MAX),
             ("total task types of these services", limits.SERVICE_TYPES_MAX),
             ("HTTPS tokens", tokens.TOKENS_MAX),

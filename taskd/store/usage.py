@@ -23,6 +23,7 @@ class WorkerSize(Struct, frozen=True, array_like=True, gc=False):
     cpus: float
     gpus: float
     concurrency: dict[str, int]  # calls that share one slot, by handler type
+    slotless_types: tuple[str, ...] = ()  # those of services with `max_concurrent`
 
 
 ASSUMED_SIZE = WorkerSize(1.0, 1.0, 0.0, {})
@@ -137,6 +138,8 @@ def _add_reserved(
         if reservation.exclusive:
             cpus = max(cpus, worker.cpus)
             gpus = max(gpus, worker.gpus)
+        elif type in worker.slotless_types:
+            cpus = 0.0
         elif any(resources.values()):
             cpus = worker.cpus_per_slot
         else:

@@ -12,7 +12,7 @@ from taskd.store.usage import USAGE_PAGE_BYTES, UsageQuery, UsageSums, WorkerSiz
 from tests.support.store_samples import commit, task_row
 
 LARGE, SMALL, ABSENT = 1, 2, 3  # node IDs
-SIZES = {LARGE: WorkerSize(4.0, 16.0, 2.0, {"fetch": 8}), SMALL: WorkerSize(1.0, 2.0, 0.0, {})}
+SIZES = {LARGE: WorkerSize(4.0, 16.0, 2.0, {"fetch": 8}, ("mail",)), SMALL: WorkerSize(1.0, 2.0, 0.0, {})}
 PERIOD = UsageQuery(1000.0, 2000.0, "user", workers=SIZES)
 
 
@@ -90,6 +90,7 @@ async def test_reserved_cpu_and_gpu_time_depends_on_worker_capacity(store: Store
         "shared slot": TaskSpec("fetch"),
         "own slot": TaskSpec("fetch", resources={"memory": 1000}),
         "message": TaskSpec("notify"),
+        "no slot": TaskSpec("mail"),
     }
     rows = [
         task_with_attempts(number, attempt(1100, 1110, worker=LARGE), spec=specs[owner], owner=owner)
@@ -99,6 +100,7 @@ async def test_reserved_cpu_and_gpu_time_depends_on_worker_capacity(store: Store
     found = await sums_of(store)
     assert {name: (it.cpu_reserved_s, it.gpu_reserved_s, it.estimated_attempts) for name, it in found.items()} == {
         "slot": (40, 0, 0),
+        "no slot": (0, 0, 0),
         "whole machine": (160, 20, 0),
         "shared slot": (5, 0, 0),
         "own slot": (40, 0, 0),

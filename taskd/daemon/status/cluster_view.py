@@ -606,4 +606,5 @@ def _build_worker_size(worker: KnownWorker) -> WorkerSize:
         cpus=capacity.get("cpus", 0) / MILLI_PER_UNIT,
         gpus=capacity.get("gpus", 0) / MILLI_PER_UNIT,
         concurrency=concurrency,
+        slotless_types=tuple(worker.calls.limited),
     )
