@@ -4,6 +4,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -53,7 +54,7 @@ def test_interrupted_upgrade_resumes_only_the_workers_that_it_drained(fresh: Clu
 
 
 def test_upgrade_waits_for_calls_and_sweeps_of_calls_but_not_for_commands(
-    fresh: Cluster, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+    fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     head, worker = fresh.start(env={"TASKD_WORKER_SLOTS": "8"}).daemons
     service = EchoService()
@@ -65,7 +66,8 @@ def test_upgrade_waits_for_calls_and_sweeps_of_calls_but_not_for_commands(
     worker.ok("PUT", "/v1/node/services/shop", {"url": service.url, "types": ["shop.mail"]})
     (command,) = head.submit({"shell": "sleep 1000"})
     head.submit({"type": "shop.mail", "params": {}})
-    fleet.local_machine.taskd("submit", "--type=shop.mail", "--each=n=1-2", '--params={"n": "{n}"}')
+    (tmp_path / "params").write_text('{"n": 1}\n{"n": 2}\n')
+    fleet.local_machine.taskd("submit", "--type=shop.mail", f"--each-line={tmp_path}/params")
     eventually(lambda: service.running == 3)
     (node,) = workers(fleet)
 

@@ -176,7 +176,7 @@ IN_THE_CLUSTER = {
             "api-token": "s3cret",
             "api-token.access": 'users = ["anna"]',
         },
-        replacements={"https://shop.example.org/jobs/sync": "http://127.0.0.1:8765/execute", '"since"': '"text"'},
+        replacements={"https://shop.example.org/jobs/sync": "http://127.0.0.1:8766/execute", '"since"': '"text"'},
         before={
             "python3 digest.py": f"{ONE_DISK} && {append_settings('services.toml')}",
             "taskd submit --http": "sudo install -o taskd -m 600 api-token* /etc/taskd/secrets",
