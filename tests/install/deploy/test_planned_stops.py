@@ -37,7 +37,8 @@ NEXT_VERSION = """sed -i 's/^VERSION = .*/VERSION = "99.0"/' version.py &&
 # Makes the service like a distribution's php-fpm, which does not deregister: see docs/how-to/http-services.md.
 WITHOUT_DEREGISTRATION = """cd /etc/systemd/system &&
     sed -i '/^After=/d; /^Wants=/d; /^ExecStop=/d; /^ExecStartPost=/d' shop-tasks.service &&
-    printf '[Unit]\\nAfter=nginx.service shop-tasks.service\\n' | install -D /dev/stdin taskd@worker.service.d/php.conf &&
+    mkdir -p taskd@worker.service.d &&
+    printf '[Unit]\\nAfter=nginx.service shop-tasks.service\\n' > taskd@worker.service.d/php.conf &&
     sed -i 's/^After=.*/After=taskd@worker.service/' client@.service && systemctl daemon-reload"""
 
 
