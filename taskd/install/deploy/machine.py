@@ -185,16 +185,16 @@ class ManagedMachine:
         if roles:
             self.run(shlex.join(["systemctl", f"--{self.scope}", verb, *map(self._unit, roles)]))
 
-    def restart_worker(self, wait_s: float, *, interrupts_calls: bool) -> None:
-        """Restart the worker, and wait for that for at most `wait_s`. A slower restart continues."""
+    def begin_worker_restart(self, *, interrupts_calls: bool) -> None:
+        """Restart the worker without waiting for it. To interrupt its calls, signal the old process a second time."""
         systemctl = f"systemctl --{self.scope}"
         unit = shlex.quote(self._unit("worker"))
-        main_pid = f"$({systemctl} show --value --property=MainPID {unit})"
-        script = [f"old={main_pid}", f"{systemctl} restart --no-block {unit} || exit"]
-        if interrupts_calls:  # The second signal must not reach the new process.
-            script.append(f'sleep 0.5; if [ "$old" != 0 ] && [ "$old" = "{main_pid}" ]; then kill -USR2 "$old"; fi')
-        script.append(f"timeout {wait_s:g} {systemctl} start {unit} || test $? = 124")
-        self.run("\n".join(script))
+        script = f"{systemctl} restart --no-block {unit}"
+        if interrupts_calls:
+            main_pid = f"$({systemctl} show --value --property=MainPID {unit})"
+            script = f"""old={main_pid}; {script} || exit; sleep 0.5
+                if [ "$old" != 0 ] && [ "$old" = "{main_pid}" ]; then kill -USR2 "$old" || true; fi"""
+        self.run(script)
 
     def start_scheduler(self) -> None:
         """Start the scheduler, even if the worker is still stopping. systemd would otherwise wait for that."""

@@ -19,9 +19,6 @@ from taskd.install.deploy.shell import MachineFailed, Unreachable
 from taskd.version import VERSION
 
 REJOIN_TIMEOUT_S = 90.0
-# How long the stopped schedulers wait for the workers to restart. The whole outage must stay well below the 15 s for
-# which the PHP client retries.
-WORKER_RESTART_S_MAX = 5.0
 ABORT_MESSAGE = "no daemon was restarted. Fix this, and run the command again"
 
 
@@ -140,8 +137,9 @@ def _back_up(fleet: Fleet) -> None:
 def _restart_together(fleet: Fleet, machines: list[ManagedMachine], overdue: list[ManagedMachine]) -> None:
     """Restart all daemons on the new version, and interrupt the calls that are still open on the `overdue` machines.
 
-    The schedulers stop first and start last, so that no leader times out a restarting worker and reassigns its tasks.
-    They do not wait for a slow worker, because no tasks can be submitted meanwhile.
+    The schedulers stop first, so that no old leader rejects a new worker and reassigns its tasks. They start again
+    without waiting for the workers, because no tasks can be submitted meanwhile. The new leader gives workers a grace
+    period, and a drained cluster starts no second attempt of a late worker's command.
     """
     schedulers = [machine for machine in machines if "scheduler" in machine.roles]
     workers = [machine for machine in machines if "worker" in machine.roles]
@@ -149,10 +147,10 @@ def _restart_together(fleet: Fleet, machines: list[ManagedMachine], overdue: lis
         fleet.console.warn(f"{machine.label}: the calls that are still open are interrupted, and will run again")
     try:
         fleet.run_on_each(lambda machine: machine.systemctl("stop", ["scheduler"]), schedulers)
-        fleet.run_on_each(lambda it: it.restart_worker(WORKER_RESTART_S_MAX, interrupts_calls=it in overdue), workers)
+        fleet.run_on_each(lambda it: it.begin_worker_restart(interrupts_calls=it in overdue), workers)
     finally:  # Even after Ctrl-C, or the cluster would be left without a leader.
         fleet.run_on_each(ManagedMachine.start_scheduler, schedulers)
-    fleet.run_on_each(lambda machine: machine.systemctl("start", ["worker"]), workers)  # Waits for a slow restart.
+    fleet.run_on_each(lambda machine: machine.systemctl("start", ["worker"]), workers)  # Waits for the restart.
 
 
 def _wait_until_rejoined(fleet: Fleet, machines: list[ManagedMachine]) -> None:

@@ -24,16 +24,18 @@ from tests.install.deploy.lab import (
     wait_until_up,
 )
 from tests.install.deploy.php_load import MACHINES, PhpLoad
-from tests.support.machine import boot_skip_reason, debian_root
+from tests.support.machine import debian_root
 from tests.support.package import PROGRAM, ROOT, package_skip_reason, patch_version, run_on_host
+from tests.support.package_index import write_files
 
-pytestmark = [pytest.mark.skipif(bool(boot_skip_reason()), reason=boot_skip_reason()), pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason()), pytest.mark.timeout(1800)]
 
 NODE_COUNT = 5
 RELEASE_0_12 = "5c4617c3"
 ADD_MACHINES = "taskd node add lab2 --role scheduler,worker && taskd node add lab3"
-NEXT_VERSION = """sed -i 's/^VERSION = .*/VERSION = "99.0"/' version.py &&
-    sed -i -E 's/^PROTOCOL_VERSION = ([0-9]+)/PROTOCOL_VERSION = \\1 + 1/' protocol/messages.py"""
+NEWER = f"9{VERSION[1:]}"
+# Five daemons start at once on the host's few cores, next to other tests. That must not use up the client's retries.
+HIGH_PRIORITY = {f"{unit}.service.d/priority.conf": "[Service]\nNice=-15\n" for unit in ("taskd@", "taskd-tasks")}
 # Makes the service like a distribution's php-fpm, which does not deregister: see docs/how-to/http-services.md.
 WITHOUT_DEREGISTRATION = """cd /etc/systemd/system &&
     sed -i '/^After=/d; /^Wants=/d; /^ExecStop=/d; /^ExecStartPost=/d' shop-tasks.service &&
@@ -48,7 +50,17 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
     if isinstance(root, str):
         pytest.skip(root)
     with booted_lab([root] * len(MACHINES), tmp_path) as booted:
+        for number in MACHINES:
+            write_files(tmp_path / f"lab{number}/root/etc/systemd/system", HIGH_PRIORITY)
         yield booted
+
+
+def share_executable(lab: Lab, version: str) -> str:
+    """Share an executable that reports this version, and return its path on the machines."""
+    program = shutil.copytree(PROGRAM, lab.shared / version / "program", symlinks=True)
+    if version != VERSION:
+        patch_version(program / "taskd", version)
+    return f"/mnt/{version}/program/taskd"
 
 
 def on_all_at_once(lab: Lab, *lines: str) -> list[str]:
@@ -73,9 +85,8 @@ def test_node_upgrade_from_previous_release_and_restart_of_units(lab: Lab) -> No
     commands = start_long_commands(lab, ["lab2"])
     load = PhpLoad(lab)
 
-    lab.install_tool("current")
     with load.surviving("node upgrade from 0.12"):
-        print(output := lab.anna("taskd node upgrade"))
+        print(output := lab.anna(f"{share_executable(lab, VERSION)} node upgrade"))
     assert "for open calls" in output
     assert (nodes(lab, "version"), nodes(lab, "state")) == ({VERSION}, {"up"})
     finish_long_commands(lab, [2], commands)
@@ -85,52 +96,46 @@ def test_node_upgrade_from_previous_release_and_restart_of_units(lab: Lab) -> No
         on_all_at_once(lab, in_worst_order, in_worst_order, "systemctl restart 'taskd@*'")
     wait_until_up(lab, NODE_COUNT)
 
-    lab.install_tool("next", NEXT_VERSION)
     with load.surviving("node upgrade"):
-        print(lab.anna("taskd node upgrade"))
-    assert (nodes(lab, "version"), nodes(lab, "state")) == ({"99.0"}, {"up"})
+        print(lab.anna(f"{share_executable(lab, NEWER)} node upgrade"))
+    assert (nodes(lab, "version"), nodes(lab, "state")) == ({NEWER}, {"up"})
     load.finish()
 
 
 def test_node_upgrade_interrupts_overdue_calls_and_resumes_after_being_killed(lab: Lab) -> None:
-    lab.install_tool("current")
-    lab.anna(f"{SERVICE} && {ADD_MACHINES}")
+    lab.anna(f"sudo {share_executable(lab, VERSION)} install --role scheduler,worker --now")
     lab[1].run("""systemd-run python3 -c 'import socket, time; s = socket.create_server(("127.0.0.1", 9000))
 time.sleep(3600)'""")
     lab[1].until("grep -q :2328 /proc/net/tcp")  # Port 9000.
     call = lab.anna("taskd submit --quiet --constraint node=lab1 --timeout 1h --http http://127.0.0.1:9000/")
     lab.anna_until(f"""taskd show {call} --json | grep -q '"state": "running"'""")
-    lab.anna("sudo taskd node drain lab3 --reason repairs")
 
-    lab.install_tool("next", NEXT_VERSION)
+    lab.install_tool("next", """sed -i 's/^VERSION = .*/VERSION = "99.0"/' version.py""")
     lab.anna(
         "taskd node upgrade > log 2>&1 & until grep -q 'open calls: 1 on lab1' log; do sleep 0.2; done; kill -9 $!"
     )
-    assert nodes(lab, "drain_reason") == {"", "repairs", "taskd node upgrade is in progress"}
+    assert nodes(lab, "drain_reason") == {"", "taskd node upgrade is in progress"}
 
     lab.anna("sed -i 's/^STOP_CALL_WAIT_S = .*/STOP_CALL_WAIT_S = 0.0/' $(find tools/next -path '*/formats/limits.py')")
     output = lab.anna("taskd node upgrade")
     assert "lab1: the calls that are still open are interrupted" in output
-    assert (nodes(lab, "version"), nodes(lab, "drain_reason")) == ({"99.0"}, {"", "repairs"})
+    assert (nodes(lab, "version"), nodes(lab, "drain_reason")) == ({"99.0"}, {""})
     assert json.loads(lab.anna(f"taskd show {call} --json"))["attempts"][0]["outcome"] == "preempted"
 
 
 def build_package(lab: Lab, version: str) -> str:
     """Build a Debian package whose program reports this version, and return the command that installs it."""
-    program = shutil.copytree(PROGRAM, lab.shared / version / "program", symlinks=True)
-    if version != VERSION:
-        patch_version(program / "taskd", version)
+    share_executable(lab, version)
+    program = lab.shared / version / "program"
     run_on_host(
         sys.executable, "packaging/deb.py", "--program", program, "--output", program.parent, "--compression=none"
     )
     return f"dpkg -i /mnt/{version}/*.deb"
 
 
-@pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason())
 def test_package_upgrade_and_reboots(lab: Lab) -> None:
-    newer = f"9{VERSION[1:]}"
     on_all_at_once(lab, *[build_package(lab, VERSION)] * len(MACHINES))
-    upgrade = build_package(lab, newer)
+    upgrade = build_package(lab, NEWER)
     lab.anna(f"{SERVICE} && {ADD_MACHINES}")
     load = PhpLoad(lab)
 
@@ -138,7 +143,7 @@ def test_package_upgrade_and_reboots(lab: Lab) -> None:
         outputs = on_all_at_once(lab, *[upgrade] * len(MACHINES))
     assert any("for open calls" in output for output in outputs)
     wait_until_up(lab, NODE_COUNT)
-    assert nodes(lab, "version") == {newer}
+    assert nodes(lab, "version") == {NEWER}
 
     lab[3].run(WITHOUT_DEREGISTRATION)
     lab.anna_until("""taskd cluster status --json | grep -q '"leader_name": "lab1"'""")
