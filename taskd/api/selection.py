@@ -32,6 +32,7 @@ from taskd.util.formats.value_lists import INDEX_SELECTOR, NEXT_SELECTOR, ListIt
 from taskd.util.formats.values import parse_duration_s
 
 SHORT_IDS_MAX = 100  # Short IDs (suffixes) per request. Low, because each needs a search.
+ID_SUFFIX_CHARS_MIN = 4
 SELECTOR_CHARS_MAX = 1000  # for a selector such as `lr=0.1,0.2 seed=3`, which is matched against every array task
 EXAMPLE_CHARS_MAX = 100
 ROW_BATCH_SIZE = 200  # Rows in memory at a time. One row can hold several MiB of params and output.
@@ -139,7 +140,7 @@ async def _name_before_selector(text: str, request: ApiRequest, service: Service
     if not name_ends:
         return text
     name = text[: name_ends[0]]
-    if name != "last" and not _is_definitely_id(name):
+    if name != "last" and not is_definitely_id(name):
         # A name can look like a selector, as "release-1.2" and "train lr=0.1" do. The longest existing name wins.
         names = tuple(filter(str.isprintable, (text, *(text[:end] for end in name_ends[1:]))))
         rows = await service.tasks.list(Query(owners=(request.caller.user,), names=names, limit=10)) if names else []
@@ -223,7 +224,7 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
         digits_error = error
     # A name such as "2026-12" can also be an ID suffix. Users can choose their IDs, so the caller's task name wins over
     # another user's task ID.
-    if found is not None and (_is_definitely_id(text) or await _is_callers_task(found, request, service)):
+    if found is not None and (is_definitely_id(text) or await _is_callers_task(found, request, service)):
         return found
     found = await _find_by_name(text, request, service, only_arrays=only_arrays) or found
     if found is None:
@@ -234,7 +235,7 @@ async def _find_task(text: str, request: ApiRequest, service: Service, field: st
     return found
 
 
-def _is_definitely_id(text: str) -> bool:
+def is_definitely_id(text: str) -> bool:
     """Whether the text is a full ID, or a short ID as shown in lists: 8 or more hex digits, mixing letters and digits.
 
     Such text is not looked up as a name, because that search may read all tasks.
@@ -251,7 +252,7 @@ async def _find_by_digits(text: str, request: ApiRequest, service: Service, fiel
     if _JOB_NUMBER.fullmatch(text):
         return await _find_job(int(text), service, field)
     digits = text.lower().replace("-", "")
-    if _ID_SUFFIX.fullmatch(text.lower()) is None or not 4 <= len(digits) < 32:
+    if _ID_SUFFIX.fullmatch(text.lower()) is None or not ID_SUFFIX_CHARS_MIN <= len(digits) < 32:
         return None
     found = await service.tasks.ids_with_suffix(digits, MATCHES_SHOWN)
     if not found:

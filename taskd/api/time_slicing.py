@@ -18,6 +18,7 @@ SMALL_BATCH_S_MAX = 0.02  # If a small batch takes longer than this, the remaini
 # list in progress, or several short lists.
 LISTS_BYTES_MAX = 32 << 20
 USER_LISTS_BYTES_MAX = 512 << 10
+RETRY_REQUESTS_MAX = 64  # Manual retries in progress, each from a different user.
 
 
 class TimeSlicer:
@@ -26,6 +27,7 @@ class TimeSlicer:
     def __init__(self) -> None:
         # Memory for submitted lists until they are durable.
         self.list_memory = FairShare(LISTS_BYTES_MAX, USER_LISTS_BYTES_MAX)
+        self.retry_turns = FairShare(RETRY_REQUESTS_MAX, 1)
         self._step_lock = asyncio.Lock()  # FIFO, so steps are scheduled fairly.
         self._shared: dict[object, tuple[float, asyncio.Task[object]]] = {}  # key -> (expiry time, computation)
         self._waiter_counts: Counter[asyncio.Task[object]] = Counter()  # requests waiting for each shared result

@@ -443,7 +443,7 @@ async def test_retried_array_has_one_latest_result_per_index(service: FakeServic
             service.finish(array_task, state=TaskState.SUCCEEDED)
         service.finish(repeated)
     assert (await service.call("POST", "/v1/tasks/retry", failed))[1]["ids"] == []
-    advice = f"To run tasks again, specify their indexes, as in: taskd retry {array[-8:]}.1-10"
+    advice = f"To run tasks again, specify their indexes, as in: taskd retry {one[-8:]}.1-10"
     assert await retry_error(service, rest) == f"all 10 have succeeded. {advice}"
     for any_of_them in (array, one, rest):
         assert await resolve_after(service, any_of_them, f"{array}.1") == (

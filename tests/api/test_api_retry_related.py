@@ -47,8 +47,8 @@ async def test_dependent_tasks_retried_with_failed_task_keep_their_timeouts_and_
     service: FakeService,
 ) -> None:
     first = fail(service, await add(service, delay=50))
-    second = cancel(service, await add(service, first, timeout=10, delay=500))
-    third = cancel(service, await add(service, second, timeout=20, delay=600, array={"numbers": "1-2"}))
+    second = cancel(service, await add(service, first, timeout=10, at="+500s"))
+    third = cancel(service, await add(service, second, timeout=20, at="+600s", array={"numbers": "1-2"}))
     submitted_utc = service.now
     service.now += 10
     response = await retry(service, first, timeout=99)
@@ -110,7 +110,7 @@ async def test_dependent_is_retried_only_once(service: FakeService) -> None:
     new_first, new_second = (await retry(service, first))["ids"]
     service.finish(new_first)
     service.finish(new_second)
-    response = await retry(service, first)
+    response = await retry(service, new_first)
     assert (response["retry_of"], reasons(response)) == ([new_first], {new_second: "stale"})
 
 

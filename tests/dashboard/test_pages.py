@@ -3,6 +3,7 @@
 import re
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -124,6 +125,20 @@ def test_tasks_that_failed_with_same_error_are_retried_with_one_button(visit: Vi
     page.get_by_role("dialog").get_by_role("button", name="retry 3 tasks").click()
     page.get_by_text("3 tasks resubmitted").wait_for()
     assert all(lab.head.ok("GET", f"/v1/tasks/{task}")["retried_as"] for task in ids)
+
+
+def test_second_tab_reports_that_retry_has_already_succeeded(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
+    ledger = tmp_path / "runs"
+    failed = lab.head.ok("POST", "/v1/tasks?wait=30", {"shell": f"echo >>{ledger}; [ $(wc -l <{ledger}) -gt 1 ]"})
+    page = visit(f"/task/{failed['ids'][0]}").page
+    page.get_by_role("button", name="retry").click()
+    (retry,) = lab.head.ok("POST", "/v1/tasks/retry", {"ids": failed["ids"]})["ids"]
+    assert lab.head.ok("POST", "/v1/tasks/wait", {"ids": [retry], "timeout": 30})["results"][0]["state"] == "succeeded"
+    page.get_by_role("dialog").get_by_role("button", name="retry 1 task").click()
+    page.get_by_role("heading", name="1 task not retried").wait_for()
+    assert page.get_by_role("dialog").get_by_role("link", name=retry[-8:]).get_attribute("href") == f"#/task/{retry}"
+    assert page.get_by_role("status").filter(has_text="1 task not retried").count() == 1
+    assert ledger.read_text() == "\n\n"
 
 
 def test_retry_dialog_lists_dependent_tasks_that_were_not_retried(visit: Visit, lab: Replicas) -> None:

@@ -1,7 +1,8 @@
 """Endpoints that retry finished tasks as new tasks. The originals do not change."""
 
 import asyncio
-from contextlib import AbstractAsyncContextManager, aclosing
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
 
 import msgspec
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from taskd.api.endpoints.tasks import SELECTED_MAX, summarize_ids
 from taskd.api.ids import RequestIds
 from taskd.api.restrictions import check_retry
 from taskd.api.retry.builder import RetryBuilder
+from taskd.api.retry.eligibility import Eligibility, rejection_text
 from taskd.api.retry.related import RelatedTasks
 from taskd.api.selection import ROW_BATCH_SIZE, find_modifiable_row, select_tasks
 from taskd.api.service import ApiRequest, ApiResponse, Service
@@ -19,7 +21,7 @@ from taskd.api.stored_files import submit_with_inputs
 from taskd.api.submit.arrays import array_ids
 from taskd.api.submit.notifications import notifications_for
 from taskd.api.submit.replaced_files import has_input_archives
-from taskd.api.time_slicing import USER_LISTS_BYTES_MAX
+from taskd.api.time_slicing import RETRY_REQUESTS_MAX, USER_LISTS_BYTES_MAX
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import is_array
 from taskd.core.tasks.id_times import list_position
@@ -35,20 +37,21 @@ from taskd.core.tasks.spec import (
 )
 from taskd.errors import Conflict, TooLarge
 from taskd.protocol.messages import TaskRow, id_text
-from taskd.schema.tasks import RetriedTasks, RetryPlan, RetryRequest, Selection, SkippedDependent
+from taskd.schema.tasks import RetriedTasks, RetryPlan, RetryRequest, Selection, SkippedDependent, SkippedTask
 
 SELECTED_BYTES_MAX = 64 << 20  # Total size of the task specs that one call of `retry_selected` retries.
+SKIPPED_DETAILS_MAX = 1000  # Skipped tasks listed in an error.
 _selection = msgspec.json.Decoder(Selection)
 _retry_request = msgspec.json.Decoder(RetryRequest)
 
 
 async def retry(request: ApiRequest, service: Service) -> ApiResponse:
     """Retry a finished task, or the unsuccessful tasks of a sweep."""
-    async with _user_lock(request, service):
+    async with _retry_lock(request, service):
         row = await find_modifiable_row(request, service)
         if row.state not in FINAL and not is_array(row.id):
             raise Conflict(f"the task has not finished: it is {TaskState(row.state).display_name}")
-        return await _submit_retries([row], request, service, RetryRequest(ids=(id_text(row.id),)))
+        return await _submit_retries([row], request, service, RetryRequest(ids=(request.argument,)))
 
 
 async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
@@ -56,7 +59,7 @@ async def retry_selected(request: ApiRequest, service: Service) -> ApiResponse:
     retry_request = decode(_retry_request, request.body)
     if request.caller.allowlists:
         check_retry(request.caller, retry_request)
-    async with _user_lock(request, service):
+    async with _retry_lock(request, service):
         rows, cursor = await _find_retryable(retry_request, request, service)
         return await _submit_retries(rows, request, service, retry_request, cursor)
 
@@ -66,16 +69,23 @@ async def plan_retry(request: ApiRequest, service: Service) -> ApiResponse:
     selection = decode(_selection, request.body)
     rows, _ = await _find_retryable(selection, request, service)
     builder = RetryBuilder(request, service, [], RetryRequest())
-    await _collect_retries(rows, builder, service, is_by_id=bool(selection.ids))
+    await _collect_retries(rows, builder, selection, service)
     return json_response(RetryPlan(builder.replaceable))
 
 
-def _user_lock(request: ApiRequest, service: Service) -> AbstractAsyncContextManager[None]:
-    """Return a lock that serializes a user's retries, so that each sees which tasks were already retried.
+@asynccontextmanager
+async def _retry_lock(request: ApiRequest, service: Service) -> AsyncIterator[None]:
+    """Serialize the retries that can select the same tasks, so that each sees which tasks were already retried.
 
-    It must be held from the first read on. It works by reserving the user's entire memory quota for submitted lists.
+    It must be held from the first read on. An administrator can select anyone's tasks, and so takes all turns. The new
+    tasks count against the user's memory quota for submitted lists.
     """
-    return service.time_slicer.list_memory.hold(request.caller.user, USER_LISTS_BYTES_MAX)
+    caller = request.caller
+    async with (
+        service.time_slicer.retry_turns.hold(caller.user, RETRY_REQUESTS_MAX if caller.is_admin else 1),
+        service.time_slicer.list_memory.hold(caller.user, USER_LISTS_BYTES_MAX),
+    ):
+        yield
 
 
 async def _find_retryable(
@@ -113,9 +123,12 @@ async def _submit_retries(
     map_sliced = service.time_slicer.map
     earlier = await _already_created(request, service)
     builder = RetryBuilder(request, service, earlier, retry_request)
-    skip_reason, not_retried = await _collect_retries(rows, builder, service, is_by_id=is_by_id)
-    if skip_reason and is_by_id and not (earlier or builder.new):
-        raise Conflict(skip_reason)
+    skip_reason, skipped, not_retried = await _collect_retries(rows, builder, retry_request, service)
+    if is_by_id and not (earlier or builder.new):
+        if skipped and not (builder.ongoing or cursor or retry_request.cursor):
+            raise _rejection(skipped)
+        if skip_reason:
+            raise Conflict(skip_reason)
     await builder.inherit_states()
     new = await builder.link_dependencies()
     if new:
@@ -137,20 +150,26 @@ async def _submit_retries(
         added=await map_sliced(id_text, [task_id for task_id, _ in retries if task_id not in builder.selected]),
         not_retried=not_retried,
         ongoing=await map_sliced(id_text, sorted(builder.ongoing)),
+        skipped=skipped,
     )
     return json_response(retried, audit_note=f"made {summarize_ids(retried.ids)}")
 
 
 async def _collect_retries(
-    rows: list[TaskRow], builder: RetryBuilder, service: Service, *, is_by_id: bool
-) -> tuple[str, list[SkippedDependent]]:
+    rows: list[TaskRow], builder: RetryBuilder, selection: Selection, service: Service
+) -> tuple[str, list[SkippedTask], list[SkippedDependent]]:
     """Add to `builder` retries of these tasks, their failed prerequisites, and their cancelled dependents.
 
-    Returns the reason why a selected task was skipped (or ""), and the dependents that are not retried.
+    Returns why the builder had nothing to add for a selected task (or ""), the selected tasks that are not eligible,
+    and the dependents that are not retried. Raises Conflict if a task that was selected by ID lacks a prerequisite.
     """
+    is_by_id = bool(selection.ids)
     rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
-    skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], is_by_id=is_by_id)
     related = RelatedTasks(builder, service)
+    rows, skipped = await Eligibility(builder, related, selection.ids, service).split(rows)
+    if is_by_id and (without_upstream := [task for task in skipped if task.reason == "upstream_purged"]):
+        raise _rejection(without_upstream)
+    skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], is_by_id=is_by_id)
     await related.add_prerequisites()
     not_retried = await related.add_dependents()
     if is_by_id:
@@ -159,7 +178,11 @@ async def _collect_retries(
         row for row in rows if row.type == NOTIFY and (is_by_id or row.state not in (SUCCEEDED, CANCELLED))
     ]
     builder.add_notifications({row.id: decode_spec(row.spec) for row in notifications})
-    return skip_reason, not_retried
+    return skip_reason, skipped, not_retried
+
+
+def _rejection(skipped: list[SkippedTask]) -> Conflict:
+    return Conflict(rejection_text(skipped), details={"skipped": msgspec.to_builtins(skipped[:SKIPPED_DETAILS_MAX])})
 
 
 async def _already_created(request: ApiRequest, service: Service) -> list[tuple[bytes, TaskSpec]]:

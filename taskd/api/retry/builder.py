@@ -41,6 +41,7 @@ from taskd.core.tasks.size_limits import ARRAY_SPEC_BYTES_MAX
 from taskd.core.tasks.spec import (
     CANCELLED,
     FINAL,
+    OPEN,
     SUCCEEDED,
     WAITING,
     ResumeState,
@@ -151,7 +152,7 @@ class RetryBuilder:
         if not is_demoted or self._origin == "worker" or spec.resumes:
             row = latest
         if row.id not in self.retry_ids:
-            self.add_task(row, is_selected=True)
+            await self.add_task(row, is_selected=True)
         return ""
 
     async def select_array_tasks(self, row: TaskRow, indexes_by_sweep: IndexesBySweep) -> None:
@@ -166,7 +167,7 @@ class RetryBuilder:
         rows = await self._service.tasks.rows([await self.sweeps.current_id(row)])
         return rows[0] if rows else row
 
-    def add_task(self, row: TaskRow, *, is_selected: bool) -> None:
+    async def add_task(self, row: TaskRow, *, is_selected: bool) -> None:
         """Add a retry of a task that is not part of a sweep. Raises TooLarge.
 
         `is_selected` is false for a prerequisite or dependent that is retried along with the user's selection.
@@ -176,7 +177,10 @@ class RetryBuilder:
             if self._added_bytes > ADDED_BYTES_MAX:
                 raise TooLarge("these tasks have too many prerequisites and dependents for one retry: select fewer")
         keeps_options = not is_selected and was_cancelled_by_dependency(row)
-        self._add_retry(row.id, self._with_requested_changes(row.id, decode_spec(row.spec), keeps_options))
+        spec = _with_key_source(decode_spec(row.spec), row.id, has_succeeded=row.state == SUCCEEDED)
+        if spec.delay_s and await self._has_attempts(row.id):
+            spec = replace(spec, delay_s=NO_TIME)
+        self._add_retry(row.id, self._with_requested_changes(row.id, spec, keeps_options))
 
     def add_notifications(self, notifications: dict[bytes, TaskSpec]) -> None:
         """Retry these `notify` tasks (keyed by ID), unless the tasks that they report on are also retried."""
@@ -204,9 +208,9 @@ class RetryBuilder:
         if not sweep.has_all_arrays:
             return "part of this sweep was deleted or is on a scheduler that is offline: submit it again"
         skip_reason = _all_succeeded_message(sweep)
-        # Each task keeps the options and files of its own last run, so one retry may need several arrays.
+        # Each task keeps the options, files and key of its own last run, so one retry may need several arrays.
         groups: list[tuple[TaskSpec, Ranges]] = []
-        ranges_by_run: dict[SweepArray, Ranges] = {}
+        ranges_by_run: dict[tuple[SweepArray, bool], Ranges] = {}  # by the last run, and whether it succeeded
         added = [array for new in self.new_arrays(sweep) if (array := self.new[new].array)]
         async for index, state in self.sweeps.states(
             sweep, sweep.indexes() if selected_indexes is None else sorted(selected_indexes)
@@ -217,12 +221,14 @@ class RetryBuilder:
                 skip_reason = f"the remaining tasks have not finished yet; to wait for them: {wait_command}"
             elif state != SUCCEEDED or (selected_indexes and is_by_id):
                 run = sweep.array_with(index)
-                if run not in ranges_by_run:
+                has_succeeded = state == SUCCEEDED
+                if (run, has_succeeded) not in ranges_by_run:
                     keeps_options = not is_selected and was_cancelled_by_dependency(run.row)
-                    template = self._with_requested_changes(sweep.latest.id, _retry_template(run, sweep), keeps_options)
-                    ranges_by_run[run] = _ranges_for_spec(template, groups)
-                _append_index(ranges_by_run[run], index)
-                if state != SUCCEEDED:
+                    template = _with_key_source(_retry_template(run, sweep), run.id, has_succeeded=has_succeeded)
+                    template = self._with_requested_changes(sweep.latest.id, template, keeps_options)
+                    ranges_by_run[run, has_succeeded] = _ranges_for_spec(template, groups)
+                _append_index(ranges_by_run[run, has_succeeded], index)
+                if not has_succeeded:
                     self.retried_failures[sweep.id] += 1
         if not groups:
             return skip_reason
@@ -249,7 +255,7 @@ class RetryBuilder:
         return arrays
 
     def _with_requested_changes(self, old: bytes, spec: TaskSpec, keeps_options: bool) -> TaskSpec:
-        """Return task `old`'s spec with the requested files and options applied, and its delay removed.
+        """Return task `old`'s spec with the requested files and options applied, and its start time removed.
 
         With `keeps_options`, only the files are replaced. Also records in `replaceable` whether the caller could
         replace the files. Raises Forbidden, InvalidRequest.
@@ -426,7 +432,7 @@ class RetryBuilder:
     async def _drop_fulfilled_conditions(self) -> None:
         """Remove the retries' dependencies on purged tasks, if the original task had already satisfied them.
 
-        Some tasks are retained longer than their upstream tasks, and a retry cannot wait for a task that no longer
+        Some commands are retained longer than their upstream tasks, and a retry cannot wait for a task that no longer
         exists. Raises Conflict if the retry needs such a task's files.
         """
         age_max_s = self._service.cluster.finished_age_max_s()
@@ -444,13 +450,13 @@ class RetryBuilder:
 
     async def _had_passed_dependencies(self, retry: TaskSpec) -> bool:
         """Whether the task that `retry` repeats had stopped waiting for its dependencies."""
-        old_id = retry.retry_of if retry.array is None else retry.array.sweep
-        rows = await self._service.tasks.rows([old_id])
-        if not rows:
-            return False
-        if is_array(old_id):
-            return SweepArray(rows[0]).has_opened
-        return bool(decode_record(rows[0].record).attempts)
+        if retry.array is None:
+            return await self._has_attempts(retry.retry_of)
+        return any(SweepArray(row).has_opened for row in await self._service.tasks.rows([retry.array.sweep]))
+
+    async def _has_attempts(self, task_id: bytes) -> bool:
+        row = await self.row(task_id)  # The rows of the selected tasks have no record.
+        return row is not None and bool(decode_record(row.record).attempts)
 
     async def row(self, task_id: bytes) -> TaskRow | None:
         """Return a task's row, or None if it does not exist. Rows of finished tasks are cached."""
@@ -496,6 +502,16 @@ def was_cancelled_by_dependency(row: TaskRow) -> bool:
     return record.reason_code == "dependency" and not record.may_have_launched
 
 
+def _with_key_source(spec: TaskSpec, run: bytes, *, has_succeeded: bool) -> TaskSpec:
+    """Return the spec for a retry of the task or array `run`, which keeps its idempotency key unless it has succeeded.
+
+    A service would ignore a deliberate rerun under the old key. Commands get no key, so their retries share one array.
+    """
+    if spec.type == "command":
+        return spec
+    return replace(spec, key_source=b"" if has_succeeded else spec.key_source or run)
+
+
 def _retry_template(run: SweepArray, sweep: Sweep) -> TaskSpec:
     """Return the spec for retrying the tasks that last ran in the array `run`, without indexes or items yet.
 
@@ -511,6 +527,8 @@ def _retry_template(run: SweepArray, sweep: Sweep) -> TaskSpec:
         disables_timeout=run_spec.disables_timeout,
         constraints=run_spec.constraints,
         not_before_utc=run_spec.not_before_utc,
+        delay_s=NO_TIME if run.row.state == OPEN or run.has_opened else run_spec.delay_s,
+        key_source=run_spec.key_source,
         origin=run_spec.origin,
     )
 
@@ -562,7 +580,7 @@ def _all_succeeded_message(sweep: Sweep) -> str:
     """Explain that a sweep has nothing to retry, with a command that reruns its first range of tasks."""
     first, last = sweep.first.array.index_ranges[0]
     last = min(last, first + IDS_MAX - 1)
-    example = f"taskd retry {short_id(sweep.id)}.{first}-{last}"
+    example = f"taskd retry {short_id(sweep.array_with(first).id)}.{first}-{last}"
     return (
         f"all {array_size(sweep.first.array):,} have succeeded. To run tasks again, specify their indexes, as in: "
         f"{example}"

@@ -19,11 +19,12 @@ from taskd.core.tasks.spec import (
     SUCCEEDED,
     WAITING,
     Condition,
+    TaskSpec,
     TaskState,
     decode_spec,
 )
 from taskd.core.tasks.sweeps import Sweep
-from taskd.errors import Conflict
+from taskd.errors import Conflict, NotFound
 from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.tasks import SkippedDependent, SkipReason
 
@@ -57,13 +58,13 @@ class RelatedTasks:
                 if condition.allows_failure or (spec.owner, condition.id) in checked:
                     continue
                 checked.add((spec.owner, condition.id))
-                row = await self._failed_run(condition.id)
+                row = await self.failed_run(condition.id)
                 if row is None or row.owner != spec.owner or self._needs_explicit_retry(row):
                     continue
                 if is_array(row.id) or is_array_task(row.id):
                     await self._builder.select_array_tasks(row, indexes_by_sweep)
                 else:
-                    self._builder.add_task(row, is_selected=False)
+                    await self._builder.add_task(row, is_selected=False)
                 unchecked.append(decode_spec(row.spec))
         for sweep_id, indexes in indexes_by_sweep.items():
             await self._builder.add_array(await self._sweeps.of_array(sweep_id), indexes)
@@ -90,7 +91,7 @@ class RelatedTasks:
                     if skipped := await self._skip_reason(row):
                         await self._record_skipped(row, *skipped)
                     else:
-                        self._builder.add_task(row, is_selected=False)
+                        await self._builder.add_task(row, is_selected=False)
         return self._not_retried
 
     async def _add_dependent_sweep(self, sweep_id: bytes) -> None:
@@ -144,6 +145,8 @@ class RelatedTasks:
         owners = {owner for condition in spec.after if (owner := await self._owner_of_retried_failure(condition))}
         if owners and row.owner not in owners:
             return "other_owner", f"cancelled, and belongs to {row.owner}"
+        if purged := await self.purged_upstream(spec):
+            return "blocked", purged_upstream_text(purged)
         for condition in spec.after:
             if await self._is_unsatisfiable(condition):
                 upstream = await self._builder.latest_retry(condition.id)
@@ -172,14 +175,14 @@ class RelatedTasks:
         """Whether a new task with this condition would be cancelled, despite this request's retries."""
         if await self._builder.row(condition.id) is None:
             return not condition.is_satisfied(None)
-        if await self._failed_run(condition.id) is not None:
+        if await self.failed_run(condition.id) is not None:
             return not condition.is_satisfied(False)
         if condition.allows_success:
             return False
         latest = await self._builder.row(await self._builder.latest_retry(condition.id))
         return latest is not None and (await self._sweeps.with_sweep_state(latest)).state == SUCCEEDED
 
-    async def _failed_run(self, task_id: bytes) -> TaskRow | None:
+    async def failed_run(self, task_id: bytes) -> TaskRow | None:
         """Return a prerequisite's latest run if it finished unsuccessfully and this request does not retry it yet.
 
         For a sweep, return its latest array if that is true of any of its tasks.
@@ -197,6 +200,26 @@ class RelatedTasks:
         row = await self._builder.row(latest)
         return row if row is not None and row.state in FINAL and row.state != SUCCEEDED else None
 
+    async def purged_upstream(self, spec: TaskSpec) -> bytes:
+        """Return a purged task that a retry of this task cannot do without, or b"".
+
+        A call needs the results of its upstream tasks. A command runs without them, but not after a failure.
+        """
+        for condition in spec.after:
+            try:
+                latest = await self._builder.latest_retry(condition.id)
+            except NotFound:  # The sweep is being purged.
+                latest = b""
+            if latest in self._builder.new or latest in self._builder.already_created:
+                continue
+            row = await self._builder.row(latest) if latest else None
+            if row is None:
+                if spec.type != "command":
+                    return latest or condition.id
+            elif has_purged_retry(row) and (spec.type != "command" or not condition.allows_failure):
+                return row.retried_as
+        return b""
+
     async def check_prerequisites(self) -> None:
         """Raise Conflict if a retry depends on a failed task that this request does not also retry.
 
@@ -205,7 +228,7 @@ class RelatedTasks:
         needed = {after.id for spec in self._builder.new.values() for after in spec.after if not after.allows_failure}
         for task_id in needed:
             await asyncio.sleep(0)
-            if (row := await self._failed_run(task_id)) is not None:
+            if (row := await self.failed_run(task_id)) is not None:
                 name = short_id(row.id)
                 raise Conflict(
                     f"the retry would be cancelled, because it depends on {name}, which is not retried automatically "
@@ -229,3 +252,15 @@ class RelatedTasks:
     def _is_retried(self, sweep: Sweep) -> bool:
         """Whether this request retries any task of the sweep."""
         return any(array.id in self._builder.retry_ids for array in sweep.arrays)
+
+
+def has_purged_retry(latest: TaskRow) -> bool:
+    """Whether this run, the latest that is still stored, is an unsuccessful call whose retry may have succeeded.
+
+    A command is retried anyway, because it may be the only holder of a checkpoint.
+    """
+    return bool(latest.retried_as) and latest.state != SUCCEEDED and latest.type != "command"
+
+
+def purged_upstream_text(upstream: bytes) -> str:
+    return f"the result of the upstream task {short_id(upstream)} has been purged"

@@ -73,6 +73,8 @@ def retry(
     Failed prerequisites are retried too, as are the dependents that these failures cancelled, with their own options
     and start times. A warning lists all other dependents, such as finished ones that are now stale.
 
+    A failed task whose retry has succeeded is not run again. To repeat it anyway, specify the ID of that retry.
+
     You can fix your code first: if you submitted the task on this machine, the current files of --send, --data and
     --project are sent.
 
@@ -92,18 +94,19 @@ def retry(
     new_ids = retried.ids
 
     if as_json and not wait:
-        print_json({"ids": new_ids, "not_retried": list(retried.not_retried.values())})
+        print_json({"ids": new_ids, "not_retried": list(retried.not_retried.values()), "skipped": retried.skipped})
     elif not as_json:
         for task_id in new_ids:
             click.echo(task_id)
-    unfinished_count = len(requested_ids) - _count_retried(session, retried.selected_ids, requested_ids)
+    handled_count = len(retried.skipped) + _count_retried(session, retried.selected_ids, requested_ids)
+    unfinished_count = len(requested_ids) - handled_count
     if unfinished_count > 0:
         subject = (
             "the task" if len(requested_ids) == 1 else f"{plural(unfinished_count, 'task')} of {len(requested_ids):,}"
         )
         advice = "" if new_ids else f"; to wait for completion: taskd wait {shlex.join(ids)}"
         warn(f"{subject} has not finished{advice}")
-    elif not new_ids and not (as_json or quiet):
+    elif not new_ids and not (as_json or quiet or retried.skipped):
         note(f"nothing to run again: no such task{ownership_suffix(selector)} has failed, or it was retried")
 
     if wait and new_ids:

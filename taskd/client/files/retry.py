@@ -27,7 +27,7 @@ from taskd.client.files.task_inputs import RetryInputs
 from taskd.errors import InvalidRequest, short_list
 
 LISTED_MAX = 8
-DEPENDENTS_LISTED_MAX = 50
+NOT_RETRIED_LISTED_MAX = 50
 
 _log = logging.getLogger("taskd")
 
@@ -50,6 +50,7 @@ class Retry:
         self.ids: list[str] = []  # the new tasks, and those in `_ongoing_ids`
         self.added_ids: set[str] = set()  # those that retry a prerequisite or a dependent of the selection
         self.not_retried: dict[str, dict[str, str]] = {}  # skipped dependents by ID, as in SkippedDependent
+        self.skipped: list[dict[str, str]] = []  # selected tasks that were not retried, as in SkippedTask
         self._ongoing_ids: list[str] = []  # earlier retries of the selected tasks that have not finished
         self._files = files
         self._same_files_option = same_files_option
@@ -79,6 +80,7 @@ class Retry:
             response = self._retry_page(request, same_files=same_files)
             self.ids += response["ids"] + response["ongoing"]
             self._ongoing_ids += response["ongoing"]
+            self.skipped += response["skipped"]
             self.added_ids.update(response["added"])
             self.not_retried |= {dependent["id"]: dependent for dependent in response["not_retried"]}
             for old_id in response["retry_of"]:  # A later page may retry a dependent that an earlier page skipped.
@@ -100,16 +102,10 @@ class Retry:
         return f"also retrying failed prerequisites and cancelled dependents: {short_list(ids, LISTED_MAX)}"
 
     def not_retried_lines(self) -> list[str]:
-        """Describe the dependents that were not retried, with one line per reason."""
-        names_by_text: dict[str, list[str]] = {}
-        for task_id, dependent in self.not_retried.items():
-            name = f"{short_id(task_id)} ({dependent['name']})" if dependent["name"] else short_id(task_id)
-            names_by_text.setdefault(dependent["text"], []).append(name)
-        lines = []
-        for text, names in names_by_text.items():
-            count = "1 dependent was" if len(names) == 1 else f"{len(names):,} dependents were"
-            lines.append(f"{count} not retried ({text}): {short_list(names, DEPENDENTS_LISTED_MAX)}")
-        return lines
+        """Describe the selected tasks and the dependents that were not retried, with one line per reason."""
+        skipped_ids = {task["id"] for task in self.skipped}
+        dependents = [task for task_id, task in self.not_retried.items() if task_id not in skipped_ids]
+        return _not_retried_lines(self.skipped, "task") + _not_retried_lines(dependents, "dependent")
 
     def changes_text(self) -> str:
         """Return a notice on whether the retry's input files have changed since they were sent. May be empty.
@@ -243,6 +239,20 @@ class Retry:
             return PerTaskPaths(paths=paths)
         self._missing_paths += sorted(missing)
         return PerTaskPaths(paths=[path for path in paths if path not in missing])
+
+
+def _not_retried_lines(tasks: list[dict[str, str]], noun: str) -> list[str]:
+    names_by_text: dict[str, list[str]] = {}
+    for task in tasks:
+        name = short_id(task["id"]) + (f" ({task['name']})" if task["name"] else "")
+        if task.get("retried_as") not in (None, task["id"]):
+            name += f" retried as {short_id(task['retried_as'])}"
+        names_by_text.setdefault(task["text"], []).append(name)
+    lines = []
+    for text, names in names_by_text.items():
+        count = f"1 {noun} was" if len(names) == 1 else f"{len(names):,} {noun}s were"
+        lines.append(f"{count} not retried ({text}): {short_list(names, NOT_RETRIED_LISTED_MAX)}")
+    return lines
 
 
 def retry_task(files: TaskFiles, task_id: str, *, same_files: bool, **options: object) -> str:

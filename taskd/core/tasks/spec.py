@@ -413,7 +413,7 @@ class TaskSpec(Struct, frozen=True, omit_defaults=True, gc=False):
     on_lost: Literal["retry", "fail"] = "retry"
     labels: dict[str, str] = {}
     retry_of: bytes = b""  # the ID of the original task, if this task is a manual retry
-    # For a manual retry of work that has not succeeded: the task or array whose key it keeps. See `idempotency_key`.
+    # For a manual retry of a call that has not succeeded: the task or array whose key it keeps. See `idempotency_key`.
     key_source: bytes = b""
     # The names of the worker's secrets, by variable. Only runners get the values.
     secrets: dict[str, str] = {}

@@ -28,7 +28,7 @@ export async function signIn() {
 /** Format an API error as its message followed by its advice. */
 export const errorText = ({ message, advice }) => [message, advice].filter(Boolean).join("; ");
 
-/** Send a request and return the response. Throws an error with the HTTP `status`, or 0 on a network failure. */
+/** Send a request and return the response. Throws an error with `details` and the HTTP `status`, or 0 on a network failure. */
 export async function open(method, path, body, signal) {
   const headers = { Authorization: `Bearer ${localStorage.getItem(SECRET_KEY)}`, ...(body && JSON_TYPE) };
   const response = await fetch(path, { method, headers, signal, body: body && JSON.stringify(body) }).catch((error) => {
@@ -39,7 +39,7 @@ export async function open(method, path, body, signal) {
   if (response.status === 401) live.state = "signed out";
   const { error } = await response.json().catch(() => ({}));
   const text = errorText({ message: `Request failed with status ${response.status}`, ...error });
-  throw Object.assign(new Error(text), { status: response.status });
+  throw Object.assign(new Error(text), { status: response.status, details: error?.details });
 }
 
 export const request = async (method, path, body) => (await open(method, path, body)).json();

@@ -209,14 +209,15 @@ const RETRY_TEXT =
   "Failed prerequisites, and dependents that the failure cancelled, run again too.";
 const SKIPPED_SHOWN_MAX = 200;
 
-/** Show a dialog that lists the dependents that a retry skipped. */
-function showSkipped(skipped) {
-  const item = ({ id, name, text }) =>
-    html`<li><a href="#/task/${id}" @click=${() => closeDialog(null)}>${name || shortId(id)}</a>: ${text}</li>`;
+/** Show a dialog that lists the tasks that a retry skipped. `noun` is "task" or "dependent". */
+function showSkipped(skipped, noun) {
+  const link = (id, text) => html`<a href="#/task/${id}" @click=${() => closeDialog(null)}>${text}</a>`;
+  const item = ({ id, name, text, reason, retried_as: retry }) =>
+    html`<li>${link(id, name || shortId(id))}: ${text}${reason === "retry_succeeded" ? html` (${link(retry, shortId(retry))})` : ""}</li>`;
   const more = skipped.length - SKIPPED_SHOWN_MAX;
   const list = html`<ul>${skipped.slice(0, SKIPPED_SHOWN_MAX).map(item)}
     ${more > 0 ? html`<li>and ${number(more)} more</li>` : ""}</ul>`;
-  changed((dialog = { title: `${plural(skipped.length, "dependent")} not retried`, list, resolve() {} }));
+  changed((dialog = { title: `${plural(skipped.length, noun)} not retried`, list, resolve() {} }));
 }
 
 /** Retry or cancel the selected tasks. `count` is a number, or text such as "more than 1,000". */
@@ -227,19 +228,28 @@ export function changeTasks(action, selection, count) {
   return confirmAction({ title, text, action: `${action} ${tasks}` }, async () => {
     let total = 0;
     let ongoing = 0;
+    let refused = 0; // selected tasks, as opposed to dependents
     const skipped = new Map();
     for (let cursor = ""; cursor !== null; ) {
-      const response = await request("POST", `/v1/tasks/${action}`, { ...selection, cursor });
+      const response = await request("POST", `/v1/tasks/${action}`, { ...selection, cursor }).catch((error) => {
+        if (!error.details?.skipped) throw error;
+        return { ids: [], skipped: error.details.skipped };
+      });
       [total, cursor] = [total + response.ids.length, response.cursor ?? null];
       ongoing += response.ongoing?.length ?? 0;
-      for (const dependent of response.not_retried ?? []) skipped.set(dependent.id, dependent);
+      refused += response.skipped?.length ?? 0;
+      for (const task of [...(response.not_retried ?? []), ...(response.skipped ?? [])]) skipped.set(task.id, task);
       for (const retriedId of response.retry_of ?? []) skipped.delete(retriedId); // An earlier page may have skipped it.
     }
-    if (skipped.size) showSkipped([...skipped.values()]);
+    if (skipped.size) showSkipped([...skipped.values()], refused ? "task" : "dependent");
     // A retry merges array tasks into one array and can add tasks, so `total` can differ from `count`.
     if (action === "cancel") return `${plural(total, "task")} cancelled`;
-    if (ongoing && !total) return `${plural(ongoing, "task")} already being retried`;
-    return total === count || !total ? `${plural(total, "task")} resubmitted` : `Resubmitted as ${plural(total, "new task")}`;
+    const parts = [
+      total && (total + ongoing + refused === count ? `${plural(total, "task")} resubmitted` : `Resubmitted as ${plural(total, "new task")}`),
+      ongoing && `${plural(ongoing, "task")} already being retried`,
+      refused && `${plural(refused, "task")} not retried`,
+    ];
+    return parts.filter(Boolean).join(", ") || "Nothing to retry: no task matches any longer";
   });
 }
 
