@@ -40,10 +40,12 @@ def _parse_size(text: str) -> int:
     return parse_size_bytes(text)
 
 
-def _parse_instant(text: str) -> float:
-    from taskd.util.formats.values import parse_time_utc
+def _parse_instant(text: str) -> float | str:
+    """Return a Unix time. An offset such as "+1h" stays text, so that repeating a command repeats its request."""
+    from taskd.util.formats.values import is_relative_time, parse_time_utc
 
-    return parse_time_utc(text, time.time(), None)
+    time_utc = parse_time_utc(text, time.time(), None)
+    return text if is_relative_time(text) else time_utc
 
 
 def _parse_quantity(text: str) -> float:

@@ -32,6 +32,7 @@ from taskd.cli.prepared_submission import PreparedSubmission
 from taskd.cli.selection import parse_reference_list, parse_references
 from taskd.cli.session import Session
 from taskd.client import endpoints
+from taskd.client.arrays import may_select_several
 from taskd.client.directory import current_directory, current_umask
 from taskd.client.draft import TaskDraft
 from taskd.client.errors import ApiError
@@ -158,7 +159,9 @@ _OPTIONS = {
             ),
         ),
         _grouped_option("--priority", type=int, metavar="N", help="Order your own tasks: highest first. Default: 0."),
-        _grouped_option("--delay", type=DURATION, metavar="TIME", help="Wait at least this long before starting."),
+        _grouped_option(
+            "--delay", type=DURATION, metavar="TIME", help="Wait this long first; with --after, after those tasks."
+        ),
         _grouped_option(
             "--at", type=INSTANT, metavar="WHEN", help='Start at this time: 03:00, "tomorrow 09:00", ISO 8601.'
         ),
@@ -284,7 +287,7 @@ def _warn_about_ineffective_options(task: TaskDraft, *, is_command: bool) -> Non
         warn("--backoff has no effect without --retries")
     if task.name == "last":
         warn("other commands interpret `last` as your latest task, so they will find this task only by its ID")
-    if task.at and float(task.at) < time.time() - PAST_S_MIN:
+    if isinstance(task.at, float) and 0 < task.at < time.time() - PAST_S_MIN:
         warn("the time of --at has passed, so the task may start immediately")
 
 
@@ -313,10 +316,11 @@ def with_notify_address(task: TaskDraft) -> TaskDraft:
         raise click.UsageError(f"--notify: {error.message}") from None
 
 
-def with_resolved_dependencies(session: Session, draft: TaskDraft) -> TaskDraft:
+def with_resolved_dependencies(session: Session, draft: TaskDraft, *, has_key: bool = False) -> TaskDraft:
     """Return the draft with full IDs in `after`.
 
-    This is needed because `last` could refer to another task when the request is retried.
+    This is needed because `last` could refer to another task when the request is retried. With an idempotency key,
+    the first request decides that, so `last` and names are sent as written: another ID would be a conflict.
     """
     conditions = []
     for argument in draft.after or ():
@@ -326,7 +330,9 @@ def with_resolved_dependencies(session: Session, draft: TaskDraft) -> TaskDraft:
             if kind not in ("", "any:", "failed:"):
                 forms = f"--after {task}, --after any:{task} or --after failed:{task}"
                 raise click.UsageError(f"--after {text}: unknown condition; use {forms}")
-            conditions += [kind + task_id for task_id in session.resolve_ids(parse_references([task]))]
+            for reference in parse_references([task]):
+                is_kept = has_key and not may_select_several(reference)
+                conditions += [kind + name for name in ([reference] if is_kept else session.resolve_ids([reference]))]
     return draft._replace(after=conditions) if conditions else draft
 
 

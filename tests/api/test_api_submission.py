@@ -42,7 +42,7 @@ async def test_parent_field_must_be_full_task_id(service: FakeService) -> None:
 async def test_minimal_command_is_accepted(service: FakeService) -> None:
     status, response = await service.call("POST", "/v1/tasks", {"argv": ["echo", "hi"]})
     task = id_text(service.submissions[0][0].id)
-    assert (status, response) == (200, {"ids": [task], "durability": "local", "existing": 0})
+    assert (status, response) == (200, {"ids": [task], "durability": "local", "existing": 0, "warnings": []})
     spec = service.submissions[0][0].spec
     assert spec == TaskSpec(type="command", owner="alice", submitted_s=NOW_UTC, argv=("echo", "hi"))
 
@@ -622,9 +622,9 @@ async def test_encoded_spec_omits_default_fields(service: FakeService) -> None:
 
 async def test_responses_redact_password_in_url(service: FakeService) -> None:
     task_id = await service.add({"type": "http", "http": {"url": "https://ann:hunter2@shop:8443/to/a@b"}})
-    for path in ("/v1/tasks", f"/v1/tasks/{task_id}"):
+    for path, userinfo in (("/v1/tasks", "***"), (f"/v1/tasks/{task_id}", "ann:***")):
         response = str(await service.call("GET", path))
-        assert ("https://ann:***@shop:8443/to/a@b" in response, "hunter2" in response) == (True, False)
+        assert (f"https://{userinfo}@shop:8443/to/a@b" in response, "hunter2" in response) == (True, False)
     mistyped = str(
         await service.call("POST", "/v1/tasks", {"type": "http", "http": {"url": "https://ann:hunter2/@shop"}})
     )

@@ -253,11 +253,20 @@ def test_idempotency_key_deduplicates_submission(
     taskd: Taskd, daemon: FakeDaemon, stdin: Callable[[str], None]
 ) -> None:
     first, again, other = (taskd("submit", "--idempotency-key", key, "--", "true") for key in ("a b", "a b", "ü"))
-    assert first == again
+    assert (again.out, first.err, "already submitted" in again.err) == (first.out, "", True)
     assert list(daemon.tasks) == [first.out.strip(), other.out.strip()]
     stdin('{"argv": ["true"]}')
     result = taskd("submit", "--idempotency-key", "k", "--from-json", "-")
     assert (result.code, "in a file, give each task a unique `id`" in result.err) == (2, True)
+
+
+def test_repeated_command_with_key_is_no_conflict_although_last_and_relative_time_have_moved(
+    taskd: Taskd, daemon: FakeDaemon
+) -> None:
+    taskd("submit", "--", "true")
+    command = ("submit", "--idempotency-key", "k", "--after", "last", "--at", "+1h", "--json", "--", "true")
+    first, again = (json.loads(taskd(*command).out) for _ in range(2))
+    assert (again["ids"], first["existing"], again["existing"]) == (first["ids"], 0, 1)
 
 
 def test_submission_is_retried_with_same_task_id_while_there_is_no_leader(taskd: Taskd, daemon: FakeDaemon) -> None:
@@ -634,7 +643,7 @@ def test_retry_creates_new_tasks(taskd: Taskd, daemon: FakeDaemon) -> None:
     first, *_, last = daemon.tasks
     message = "taskd: the task has not finished; to wait for completion: taskd wait last\n"
     assert taskd("retry", "last") == (1, "", message)
-    assert taskd("retry", "--json", "last") == (1, '{"ids": [], "not_retried": []}\n', message)
+    assert taskd("retry", "--json", "last") == (1, '{"ids": [], "not_retried": [], "skipped": []}\n', message)
     result = taskd("retry", first, last)
     assert (result.code, len(result.out.split()), result.err) == (0, 1, "taskd: 1 task of 2 has not finished\n")
     assert taskd("retry", "--queue", "none") == (0, "", "")

@@ -387,7 +387,9 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     """
     schedule = _stored_schedule(row)
     request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))
-    base_tasks = await build_new_tasks(request, service, _id_generators(row, run.at_utc, service)[0])
+    base_tasks = await build_new_tasks(
+        request, service, _id_generators(row, run.at_utc, service)[0], is_scheduled_run=True
+    )
     tasks = await service.time_slicer.map(_marked_as_scheduled, base_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await submit_with_inputs(tasks + notifications, service, run)

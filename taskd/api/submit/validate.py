@@ -16,7 +16,7 @@ from taskd.api.parameters import parse_field
 from taskd.api.restrictions import check_submission, with_restrictions
 from taskd.api.service import ApiRequest, HandlerDefaults, ParamsCheck, Service
 from taskd.api.submit.arrays import check_many_params
-from taskd.api.submit.dependencies import resolve_arrays_and_dependencies
+from taskd.api.submit.dependencies import check_shared_names, resolve_arrays_and_dependencies
 from taskd.api.submit.files import (
     build_files_spec,
     build_submit_dir,
@@ -131,7 +131,7 @@ def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
 
 
 async def build_new_tasks(
-    request: ApiRequest, service: Service, task_id_for_index: Callable[[int], bytes]
+    request: ApiRequest, service: Service, task_id_for_index: Callable[[int], bytes], *, is_scheduled_run: bool = False
 ) -> list[NewTask]:
     """Validate and convert all tasks in a request.
 
@@ -147,6 +147,8 @@ async def build_new_tasks(
     check_fits_one_commit(tasks)
     if validator.linked:
         await resolve_arrays_and_dependencies(tasks, validator.linked, validator.client_ids, request, service)
+        if not is_scheduled_run:  # A stored schedule keeps its meaning.
+            await check_shared_names(tasks, validator.linked, service)
     return tasks
 
 
@@ -277,7 +279,7 @@ def _validated_spec(task: Submission, owner: str, origin: Role, now_utc: float, 
     queue = defaults.queue if task.queue is _UNSET else task.queue
     if queue not in validated_names:
         check_name(queue, "queue")
-    not_before_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME
+    earliest_utc = _not_before_utc(task, now_utc) if task.delay or task.at else NO_TIME
 
     gets_files = task.send or task.input_file or task.data or task.project or task.after_files
     has_per_task_files = task.send_each or task.per_task_archives
@@ -330,8 +332,9 @@ def _validated_spec(task: Submission, owner: str, origin: Role, now_utc: float, 
         exclusive=task.exclusive,
         constraints=_parse_constraints(constraints) if constraints else (),
         limits=parse_limits(task.limits, owner) if task.limits else {},
-        not_before_utc=not_before_utc,
-        deadline_utc=_deadline_utc(task, now_utc, not_before_utc) if task.deadline else NO_TIME,
+        not_before_utc=NO_TIME if task.delay and task.after else earliest_utc,
+        delay_s=_parse_seconds(task.delay, "delay") if task.delay and task.after else NO_TIME,
+        deadline_utc=_deadline_utc(task, now_utc, earliest_utc) if task.deadline else NO_TIME,
         timeout_s=timeout_s,
         disables_timeout=task.timeout is not _UNSET and not timeout_s,
         grace_s=_GRACE_S if has_default_grace else _grace_s(task),

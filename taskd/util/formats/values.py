@@ -141,6 +141,12 @@ def is_missing_zone(text: str) -> bool:
         return False
 
 
+def is_relative_time(text: str) -> bool:
+    """Whether `text` is an offset from the time at which it is parsed: "now", or a value such as "+1h"."""
+    lowered = text.strip().lower()
+    return lowered == "now" or lowered.startswith("+")
+
+
 def with_local_zone(text: str, now_utc: float) -> str:
     """Convert a time without a zone to ISO 8601 with the local offset. Return other or invalid text unchanged."""
     if not is_missing_zone(text):
