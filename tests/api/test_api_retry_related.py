@@ -88,6 +88,15 @@ async def test_dependents_not_retried_are_reported_with_reason(service: FakeServ
     assert (response["retry_of"], reasons(response)) == ([first], expected)
 
 
+async def test_dependent_that_needs_failure_of_skipped_step_is_blocked(service: FakeService) -> None:
+    first = fail(service, await add(service))
+    fallback = await add(service)
+    service.change(fallback, TaskState.CANCELLED, reason_code="dependency", is_skipped=True)
+    alarm = cancel(service, await add(service, first, f"failed:{fallback}"))
+    response = await retry(service, first)
+    assert (response["retry_of"], reasons(response)) == ([first], {alarm: "blocked"})
+
+
 async def test_rerun_of_succeeded_task_includes_no_dependents(service: FakeService) -> None:
     first = await add(service)
     service.finish(first)

@@ -21,6 +21,7 @@ from taskd.core.tasks.spec import (
     Condition,
     TaskSpec,
     TaskState,
+    decode_record,
     decode_spec,
 )
 from taskd.core.tasks.sweeps import Sweep
@@ -130,8 +131,9 @@ class RelatedTasks:
             return was_cancelled_by_dependency(row) and self._service.tasks.is_provisional(row.commit_id)
         for condition in decode_spec(row.spec).after:
             for upstream in await rows_with_unmaterialized([condition.id], self._service):
-                state = (await self._sweeps.with_sweep_state(upstream)).state
-                if state in FINAL and not condition.is_satisfied(state == SUCCEEDED):
+                current = await self._sweeps.with_sweep_state(upstream)
+                has_succeeded = None if await self._is_skipped(current) else current.state == SUCCEEDED
+                if current.state in FINAL and not condition.is_satisfied(has_succeeded):
                     return True
         return False
 
@@ -175,12 +177,18 @@ class RelatedTasks:
         """Whether a new task with this condition would be cancelled, despite this request's retries."""
         if await self._builder.row(condition.id) is None:
             return not condition.is_satisfied(None)
-        if await self.failed_run(condition.id) is not None:
-            return not condition.is_satisfied(False)
+        if (failed := await self.failed_run(condition.id)) is not None:
+            return not condition.is_satisfied(None if await self._is_skipped(failed) else False)
         if condition.allows_success:
             return False
         latest = await self._builder.row(await self._builder.latest_retry(condition.id))
         return latest is not None and (await self._sweeps.with_sweep_state(latest)).state == SUCCEEDED
+
+    async def _is_skipped(self, row: TaskRow) -> bool:
+        """Whether a task or sweep was cancelled because nothing failed, which is neither a success nor a failure."""
+        if is_array(row.id):
+            row = (await self._sweeps.of_array(row.id)).latest_unskipped.row
+        return row.state == CANCELLED and decode_record(row.record).is_skipped
 
     async def failed_run(self, task_id: bytes) -> TaskRow | None:
         """Return a prerequisite's latest run if it finished unsuccessfully and this request does not retry it yet.
