@@ -386,12 +386,14 @@ def test_service_concurrency_limits_and_default_retries_survive_failover(
 
         leader.kill()
         (during_failover,) = standby.submit({"type": "shop.mail"})
-        assert standby.ok("GET", f"/v1/tasks/{during_failover}")["retries"] == 3
+        assert standby.ok("GET", f"/v1/tasks/{during_failover}")["inherits_retries"]
         eventually(lambda: [(it["open_calls"], it["capacity"]) for it in instances(standby)] == [(2, 2), (32, 32)])
         for service in services.values():
             service.may_respond.set()
         assert states(standby, ids) == {"succeeded"}
         assert [service.peak_concurrency for service in services.values()] == [2, 32]
+        assert states(standby, [during_failover]) == {"succeeded"}
+        assert standby.ok("GET", f"/v1/tasks/{during_failover}")["retries"] == 3
 
 
 def test_service_of_restricted_user_stays_registered_only_while_its_task_types_are_allowed(tmp_path: Path) -> None:

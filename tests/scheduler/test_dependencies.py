@@ -194,6 +194,15 @@ def test_step_skipped_because_nothing_failed_does_not_count_as_a_failure(
     assert simulation.state(cleanup) is TaskState.RUNNING
 
 
+def test_tasks_of_a_skipped_array_are_skipped_too(simulation: CoreSimulation) -> None:
+    (first,) = simulation.submit()
+    array = submit_step(simulation, after_failure(first), is_array=True)
+    step = submit_step(simulation, after(array_task_id(array, 2)))
+    handler = submit_step(simulation, after_failure(step))
+    simulation.exit_task(first)
+    assert simulation.state(handler) is TaskState.CANCELLED
+
+
 @pytest.mark.parametrize("cause", ["failure", "cancellation"])
 def test_step_cancelled_by_a_real_failure_starts_its_error_handler(simulation: CoreSimulation, cause: str) -> None:
     (first,) = simulation.submit()

@@ -204,6 +204,17 @@ def test_retried_call_is_retained_only_through_a_retry_that_failed(simulation: C
     assert stored_ids(simulation) == {failed_again}
 
 
+@pytest.mark.parametrize("retried", [1, 2])
+def test_sweep_of_calls_is_retained_until_all_its_failures_are_fixed(simulation: CoreSimulation, retried: int) -> None:
+    array = simulation.submit_array(2, type="http")
+    for index in (1, 2):
+        simulation.exit_task(array_task_id(array, index), Outcome.EXCEPTION)
+    simulation.work = lambda launch: Outcome.OK
+    simulation.submit_array(retried, type="http", retry_of=array)
+    simulation.run(2 * AGE_S + 3 * SLACK_S)
+    assert (array in stored_ids(simulation)) == (retried == 1)
+
+
 def test_failed_calls_go_first_when_their_owner_reaches_the_cap(simulation: CoreSimulation) -> None:
     commands = {finished_task(simulation, Report(), 60.0) for _ in range(ROWS_MAX - 2)}
     calls = [failed_call(simulation) for _ in range(5)]

@@ -10,6 +10,7 @@ from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.spec import Backoff, Outcome, Report, TaskState, to_milli_units
 from taskd.protocol.messages import ATTEMPTS_MAX, HandlerInfo, Offer, ServiceInfo
 from taskd.scheduler.leader.explain import explain
+from taskd.scheduler.leader.reservation import DEADLOCK_TIMEOUT_INITIAL_S
 from taskd.scheduler.leader.stalls import STALLED_S, stalled_tasks
 from tests.support.core_simulation import CoreSimulation, offer
 
@@ -124,6 +125,49 @@ def test_worker_has_at_most_2000_open_calls() -> None:
     assert stalled_tasks(simulation.scheduler.leader, simulation.utc) == []
 
 
+def test_backlog_of_short_calls_leaves_the_worker_open_for_other_work() -> None:
+    simulation = cluster(EXPORT, replace(MAIL, max_concurrent=100))
+    simulation.submit(1, "mail")
+    finish_oldest(simulation, took_s=0.001)
+    simulation.submit(2500, "mail")
+    simulation.submit()
+    simulation.submit(1, "export")
+    assert running(simulation) == {"mail": 100, "command": 1, "export": 1}
+
+
+def test_backlog_of_calls_does_not_keep_a_large_command_from_reserving_the_worker() -> None:
+    simulation = cluster(MAIL)
+    simulation.submit(20, "mail")
+    first, second = simulation.submit(2)
+    (large,) = simulation.submit(resources={"cpus": to_milli_units(2)})
+    simulation.submit(5)
+    simulation.exit_task(first, took_s=5.0)
+    simulation.exit_task(second, took_s=5.0)
+    assert simulation.state(large) is TaskState.RUNNING
+
+
+def test_finishing_calls_do_not_hide_a_deadlock_on_a_reserved_worker() -> None:
+    simulation = cluster(MAIL)
+    simulation.submit()
+    simulation.submit(resources={"cpus": to_milli_units(2)})
+    (awaited,) = simulation.submit()
+    for _ in range(4):
+        simulation.submit(1, "mail")
+        finish_oldest(simulation)
+        simulation.run(DEADLOCK_TIMEOUT_INITIAL_S / 3)
+    assert simulation.state(awaited) is TaskState.RUNNING
+
+
+def test_abandoned_call_does_not_count_as_a_deployment(monkeypatch: pytest.MonkeyPatch) -> None:
+    resumed = []
+    simulation = cluster(MAIL)
+    monkeypatch.setattr(simulation.scheduler.leader.rules.breakers, "on_resumed", resumed.append)
+    change_services(simulation, replace(MAIL, abandoned_calls=1))
+    assert not resumed
+    change_services(simulation, replace(MAIL, abandoned_calls=1, url="http://127.0.0.1:8081/"))
+    assert len(resumed) == 1
+
+
 def test_abandoned_calls_keep_their_place_and_other_calls_wait_at_the_leader() -> None:
     simulation = cluster(MAIL)
     simulation.submit(1, "mail")
@@ -159,6 +203,15 @@ def test_users_share_a_service_equally_whatever_else_they_run() -> None:
         finish_oldest(simulation)
     calls = simulation.hosts[11].running.values()
     assert Counter(call.spec.owner for call in calls if call.spec.type == "mail") == {"ann": 2, "bob": 2}
+
+
+def test_users_alternate_at_a_service_that_takes_one_call_at_a_time() -> None:
+    simulation = cluster(replace(MAIL, max_concurrent=1))
+    for owner in ("ann", "bob", "cat"):
+        simulation.submit(5, "mail", owner=owner)
+    for _ in range(6):
+        finish_oldest(simulation)
+    assert [launch.spec.owner for _, launch in simulation.started[1:]] == ["ann", "bob", "cat"] * 2
 
 
 def test_open_calls_do_not_cost_their_owner_a_turn_at_the_slots() -> None:

@@ -151,8 +151,13 @@ class Breakers:
             return task.spec.array_task is None
         if task.spec.array_task is None:
             return not breaker.is_suspect
-        window = worker.offer.slots + PREFETCHED_PER_SUCCESS * breaker.successes
-        return breaker.successes > 0 and len(worker.assigned) < window and not breaker.is_suspect
+        if (service := worker.calls.limited.get(task.spec.type)) is not None:
+            prefetched = len(service.calls) - service.capacity
+        else:
+            prefetched = len(worker.assigned) - worker.calls.count - worker.offer.slots
+        return (
+            breaker.successes > 0 and prefetched < PREFETCHED_PER_SUCCESS * breaker.successes and not breaker.is_suspect
+        )
 
     def on_placed(self, task: Task, worker: KnownWorker) -> None:
         """Record a placement. On an ejected, half-open worker, the task is a probe and starts the next backoff."""

@@ -203,7 +203,11 @@ class Dependencies:
         self._upstreams_to_read |= self._awaiting_retry.pop(task.id, {})
         if task.spec.array is not None:  # Some of the array's tasks may never have been materialized.
             conditions = self._conditions.starting_with(array_task_id_prefix(task.id), ARRAY_TASKS_MAX)
-            self._upstreams_to_read.update((key[:ID_BYTES], None) for key in conditions)
+            array_tasks = dict.fromkeys(key[:ID_BYTES] for key in conditions)
+            if task.record.is_skipped:
+                self._finished_upstreams.extend(_FinishedUpstream(it, task.state, task) for it in array_tasks)
+            else:
+                self._upstreams_to_read |= array_tasks
 
     def _on_states_read(self, ids: list[bytes], event: StatesRead, now: float) -> None:
         """Process the states read for upstream tasks. The lifecycle reports unfinished ones when they finish."""

@@ -13,14 +13,15 @@ from functools import partial
 from taskd.core.effects import ReadRetained
 from taskd.core.events import RetainedRead
 from taskd.core.tasks.arrays import is_array
-from taskd.core.tasks.history import MARK_PRECEDENCE, NOT_RETAINED, RetainedRow
+from taskd.core.tasks.history import FAILED_CALL, MARK_PRECEDENCE, NOT_RETAINED, RetainedRow
+from taskd.core.tasks.spec import SUCCEEDED
 from taskd.core.tasks.sweeps import Sweep
 from taskd.core.tasks.task import Task
 from taskd.protocol.messages import CommitId, TaskRow
 from taskd.scheduler.context import LeaderContext
 from taskd.scheduler.disk.version_vector import VersionVector
 from taskd.scheduler.leader.retention import Retention
-from taskd.scheduler.leader.sweep_reads import count_array_tasks, read_arrays
+from taskd.scheduler.leader.sweep_reads import count_array_tasks, read_arrays, read_final_state
 
 BATCH_ROWS = 200  # maximum number of full rows read per step
 
@@ -44,18 +45,24 @@ class HistoryReview:
         self._checked_arrays: set[bytes] = set()
         # Tasks and sweeps to unmark. Each item maps row IDs to the commit ID that was checked.
         self._to_unmark = deque[dict[bytes, CommitId]]()
+        # Sweeps that are retained only for failed calls, which their retries may have fixed. Each has its row count.
+        self._retried_sweeps = deque[tuple[Sweep, int]]()
 
     @property
     def is_done(self) -> bool:
-        return not self._remaining_marks and not self._to_unmark
+        return not self._remaining_marks and not self._to_unmark and not self._retried_sweeps
 
     def step(self, then: Callable[[float], None], now: float) -> None:
         """Advance the review by one batch, then call `then`.
 
-        A batch either removes queued retention marks or checks the next page of retained tasks.
+        A batch removes queued retention marks, reads the outcome of one retried sweep, or checks the next page of
+        retained tasks.
         """
         if self._to_unmark:
             self._unmark_batch(then, now)
+            return
+        if self._retried_sweeps:
+            self._check_retried_sweep(then)
             return
         before = self._cursor
         notability = self._remaining_marks[0]
@@ -104,7 +111,23 @@ class HistoryReview:
         if not all(0 < row.finished_s < self._counted_before_utc for row in arrays):
             return
         row_count = sum(1 + task_counts[row.id] for row in arrays)
-        if all(map(self._is_expired, arrays)) or not self._charge_quota(arrays[0].owner, row_count):
+        if sweep.latest.row.state == SUCCEEDED and {row.notability for row in arrays} <= {NOT_RETAINED, FAILED_CALL}:
+            self._retried_sweeps.append((sweep, row_count))
+        else:
+            self._keep_or_unmark(sweep, row_count, is_fixed=False)
+
+    def _check_retried_sweep(self, then: Callable[[float], None]) -> None:
+        sweep, row_count = self._retried_sweeps.popleft()
+
+        def on_state(state: int | None, now: float) -> None:
+            self._keep_or_unmark(sweep, row_count, is_fixed=state == SUCCEEDED)
+            then(now)
+
+        read_final_state(self._context, sweep, on_state)
+
+    def _keep_or_unmark(self, sweep: Sweep, row_count: int, *, is_fixed: bool) -> None:
+        arrays = [part.row for part in sweep.arrays]
+        if is_fixed or all(map(self._is_expired, arrays)) or not self._charge_quota(arrays[0].owner, row_count):
             self._to_unmark.append({row.id: row.commit_id for row in arrays})
 
     def _is_expired(self, row: RetainedRow | TaskRow) -> bool:

@@ -333,9 +333,9 @@ class Leader:
         """Apply a worker's new offer, or update its pending registration if it is not registered yet."""
         worker = self._connected_worker(sender)
         if worker is not None:
-            earlier_services = set(worker.offer.services)
+            earlier_services = worker.working_services
             worker.set_offer(message.offer)
-            if any(service.state == "up" and service not in earlier_services for service in worker.offer.services):
+            if worker.working_services - earlier_services:
                 self.rules.breakers.on_resumed(worker)  # A deployment may have fixed it.
         elif sender in self._registering:
             self._registering[sender] = replace(self._registering[sender], offer=message.offer)
@@ -421,6 +421,8 @@ class Leader:
             self.rules.on_ended(task, now)
             if task.spec.type not in BUILT_IN_TYPES:
                 calls.append((task, classified))
+            if task.spec.resources or worker.takes_slot(task.spec.type):
+                worker.freed_utc = now_utc
             if result.started_utc:
                 worker.advanced_utc = now_utc
                 worker.last_end_utc = max(worker.last_end_utc, result.ended_utc)

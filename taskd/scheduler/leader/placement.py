@@ -84,7 +84,7 @@ class _RoundItem(Struct, order=True):
     """
 
     negated_queue_priority: int
-    owner_share: float
+    owner_share: tuple[float, int]  # and the owner's last turn
     rank: Rank  # of its first task: by priority, then by age
     class_queue: ClassQueue
     load_limit: float  # maximum load at which a worker may get its tasks
@@ -176,9 +176,11 @@ class _Round:
         share = self._owner_share(class_queue.scheduling_class)
         return _RoundItem(-priority, share, rank, class_queue, self._compute_load_limit(class_queue), group)
 
-    def _owner_share(self, scheduling_class: SchedulingClass) -> float:
-        """Return the cluster share of this class's owner, or 0 if no owners compete for fair share in this round."""
-        return self._policy.placement_share(scheduling_class) if self._has_competing_owners else 0.0
+    def _owner_share(self, scheduling_class: SchedulingClass) -> tuple[float, int]:
+        """Return the share and last turn of this class's owner, or zeros if no owners compete in this round."""
+        if not self._has_competing_owners:
+            return 0.0, 0
+        return self._policy.placement_share(scheduling_class), self._policy.last_turn(scheduling_class)
 
     def _compute_load_limit(self, class_queue: ClassQueue) -> float:
         """Return the maximum load at which a worker may get this class queue's tasks. Above 1 means prefetching."""
@@ -312,6 +314,8 @@ class _Round:
             scheduling_class.last_placements[worker.node_id] = scheduling_class.placements
         if not best.is_busy:
             worker.advanced_utc = self._rules.now_utc
+        if self._has_competing_owners:
+            self._policy.record_turn(scheduling_class)
         self._policy.rates.on_placed(task.spec.queue)
         self._rules.on_placed(task, worker)
         self._advance(item)

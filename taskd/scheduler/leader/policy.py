@@ -52,6 +52,8 @@ class SchedulingPolicy:
         self._usage_by_owner: dict[str, Counter[str]] = {}
         self.service_pools: dict[str, ServicePool] = {}  # by task type
         self._calls_by_owner: dict[str, Counter[str]] = {}  # the active attempts per service pool
+        self._last_turns: dict[tuple[str, str], int] = {}  # by service pool and owner; only while owners compete
+        self._turn_count = 0
         self._exclusive_attempts = Counter[str]()  # the active attempts of exclusive tasks, by owner
 
     def configure(self, settings: SchedulerSettings) -> None:
@@ -74,6 +76,7 @@ class SchedulingPolicy:
             return
         self._apply_pending_counts()
         self.service_pools = pools
+        self._last_turns.clear()
         for owner, classes in self._active_attempts.items():
             self._usage_by_owner[owner].clear()
             self._calls_by_owner[owner].clear()
@@ -182,6 +185,19 @@ class SchedulingPolicy:
         calls = self._calls_by_owner.get(owner)
         pool_share = calls[pool.name] / pool.capacity if calls else 0.0
         return max(pool_share, self.share(owner)) if scheduling_class.has_needs else pool_share
+
+    def last_turn(self, scheduling_class: SchedulingClass) -> int:
+        """Return a number that is higher the more recently this class's owner got a call to its service.
+
+        It breaks ties between equal shares, which are always 0 at a service that takes one call at a time.
+        """
+        pool = self.service_pools.get(scheduling_class.type)
+        return 0 if pool is None else self._last_turns.get((pool.name, scheduling_class.owner), 0)
+
+    def record_turn(self, scheduling_class: SchedulingClass) -> None:
+        if (pool := self.service_pools.get(scheduling_class.type)) is not None:
+            self._turn_count += 1
+            self._last_turns[pool.name, scheduling_class.owner] = self._turn_count
 
     def share_after(self, owner: str, changes: Mapping[SchedulingClass, int]) -> float:
         """Return what `share` would be with `changes` added to the active attempt counts, to evaluate a preemption.

@@ -56,7 +56,7 @@ class Reservation:
             self.idle_since_utc = None
         elif self.idle_since_utc is None:
             self.idle_since_utc = now_utc
-        elif not self._suspects and now_utc - max(self.idle_since_utc, worker.reported_utc) >= self._deadlock_timeout_s:
+        elif not self._suspects and now_utc - max(self.idle_since_utc, worker.freed_utc) >= self._deadlock_timeout_s:
             self._suspects = worker.started_tasks
 
     def review_suspects(self) -> None:
@@ -255,8 +255,9 @@ class Reservations:
         self._skipped_classes.append(scheduling_class)
 
     def _is_claimed(self, worker: KnownWorker) -> bool:
-        """Whether a task earlier in the placement order is waiting for this worker."""
-        if any(map(worker.could_run, self._skipped_classes)):
+        """Whether a task earlier in the placement order is waiting for this worker's slots or resources."""
+        rivals = (it for it in self._skipped_classes if it.has_needs or worker.takes_slot(it.type))
+        if any(map(worker.could_run, rivals)):
             self._claimed_workers.add(worker)
         return worker in self._claimed_workers
 

@@ -42,6 +42,8 @@ from taskd.scheduler.leader.service_calls import ServiceCalls
 
 # A longer task gains nothing from prefetching, because sending it takes about a millisecond.
 PREFETCH_TASK_S_MAX = 1.0
+# A worker's slots and services share ATTEMPTS_MAX, so a backlog for one of them must not take it all.
+PREFETCH_ATTEMPTS_MAX = ATTEMPTS_MAX // 2
 COMMAND_OVERHEAD_S = 0.005  # A command holds its slot about this much longer than its measured duration.
 
 SCHEMAS_BYTES_MAX = 1 << 20  # Total size of the schemas of one worker's handlers.
@@ -92,6 +94,7 @@ class KnownWorker:
         self.runs_sent = 0  # Run messages sent since the worker registered
         self.seen_utc = 0.0  # when the worker was last connected
         self.reported_utc = 0.0  # when the worker last reported finished attempts
+        self.freed_utc = 0.0  # the same, but only for attempts that held a slot or resources
         self.advanced_utc = 0.0  # when a task last took or released one of its slots
         self.last_end_utc = 0.0  # when its last started attempt finished, by the worker's clock
         self.sole_task: Task | None = None  # an assigned task that needs the whole machine
@@ -257,6 +260,11 @@ class KnownWorker:
     def is_too_large_for(self, exclusive: SchedulingClass) -> bool:
         """Whether an exclusive task, which takes this whole worker, would exceed `user_max`."""
         return self._policy.is_too_large(exclusive, self.offer.full_capacity)
+
+    @property
+    def working_services(self) -> set[ServiceInfo]:
+        """The declarations of the services that are up."""
+        return {replace(service, abandoned_calls=0) for service in self.offer.services if service.state == "up"}
 
     @property
     def is_available(self) -> bool:
@@ -555,6 +563,8 @@ class KnownWorker:
 
     def has_capacity(self, load: float, load_limit: float) -> bool:
         """Whether the worker can take a task that raises its load to `load`, given the class's `load_max`."""
+        if load > 1 and self.calls.limited and len(self.assigned) >= PREFETCH_ATTEMPTS_MAX:
+            return False
         return load <= load_limit and not self.is_at_attempt_limit
 
     def assign(self, task: Task) -> None:

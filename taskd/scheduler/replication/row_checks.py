@@ -70,6 +70,7 @@ def _times(row: TaskRow, spec: TaskSpec, record: Record) -> tuple[float, ...]:
         row.submitted_s,
         row.changed_s,
         row.finished_s,
+        spec.delay_s,
         spec.submitted_s,
         spec.not_before_utc,
         spec.deadline_utc,

@@ -12,7 +12,7 @@ import msgspec
 from msgspec import Struct
 
 from taskd.core.effects import LaunchRequest
-from taskd.core.tasks.spec import LATE_SUCCESS, ErrorInfo, Outcome, Report
+from taskd.core.tasks.spec import LATE_SUCCESS, NO_REPORT, ErrorInfo, Outcome, Report
 from taskd.errors import NO_RESPONSE_TYPE
 from taskd.protocol.messages import AttemptKey, AttemptStarted
 from taskd.worker.runner.base import STARTED_AFTER_S, OnProgress, OutcomeBuffer, attempt_ended
@@ -100,7 +100,7 @@ class HttpRunner:
             result=call.result,
             error=call.error,
             warnings=warnings,
-            backoff_s_min=call.retry_after_s or 0.0,
+            backoff_s_min=call.retry_after_s or NO_REPORT.backoff_s_min,  # Only that object is omitted.
             is_unavailable=call.is_unavailable and running.is_named_service,
             is_final=call.is_final,
         )
