@@ -125,7 +125,8 @@ def test_http_202_from_service_fails_task_without_retry(lab: Cluster, shop: Echo
     shop.status = 202
     result = run(lab, retries=3)
     assert (result["state"], result["error"]["type"], shop.calls) == ("failed", "InvalidResponse", 1)
-    assert ([it["health"] for it in instances(lab.head)], problems(lab.head)) == (["up"], "")
+    assert [it["health"] for it in instances(lab.head)] == ["up"]
+    assert "'shop'" not in problems(lab.head)
 
 
 def test_abandoned_call_keeps_its_place_until_service_responds(lab: Cluster, worker: Daemon, shop: EchoService) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import socket
+import ssl
 import struct
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -39,12 +40,14 @@ class RawService:
     def __init__(self) -> None:
         self.url = ""
         self.calls: list[RawCall] = []
+        self.writers: list[asyncio.StreamWriter] = []  # of all connections
         self._unclaimed = asyncio.Queue[RawCall]()
 
     async def next_call(self) -> RawCall:
         return await asyncio.wait_for(self._unclaimed.get(), WAIT_S)
 
     async def on_connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.writers.append(writer)
         try:
             await reader.readuntil(b"\r\n\r\n{}")
         except asyncio.IncompleteReadError, OSError:  # a connection check
@@ -55,11 +58,12 @@ class RawService:
 
 
 @asynccontextmanager
-async def raw_service() -> AsyncIterator[RawService]:
+async def raw_service(tls: ssl.SSLContext | None = None) -> AsyncIterator[RawService]:
     service = RawService()
-    async with await asyncio.start_server(service.on_connected, "127.0.0.1", backlog=4096) as server:
-        service.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
+    async with await asyncio.start_server(service.on_connected, "127.0.0.1", backlog=4096, ssl=tls) as server:
+        service.url = f"{'https' if tls else 'http'}://127.0.0.1:{server.sockets[0].getsockname()[1]}/"
         try:
             yield service
         finally:
-            server.abort_clients()
+            for writer in service.writers:
+                writer.transport.abort()

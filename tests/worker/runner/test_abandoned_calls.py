@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from taskd.api.server.https import ensure_self_signed_certificate, server_context
 from taskd.config.services import ServiceDeclaration
 from taskd.core.effects import LaunchRequest
 from taskd.core.tasks.spec import TaskSpec
@@ -146,3 +147,15 @@ async def test_call_that_is_killed_while_connecting_is_never_sent(shop: Shop) ->
     await shop.wait_started(key)
     await shop.kill(key)
     await until(lambda: shop.abandoned == 0)
+
+
+# This process has already loaded its certificate authorities.
+@pytest.mark.parametrize("shop", ["in an HTTP process"], indirect=True)
+async def test_call_over_tls_is_closed(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    certificate, key = ensure_self_signed_certificate(tmp_path)
+    monkeypatch.setenv("SSL_CERT_FILE", str(certificate))
+    async with raw_service(server_context(certificate, key)) as shop.service:
+        shop.declare(shop.service.url)
+        await shop.complete_call()
+        await shop.abandon_call()
+        await until(lambda: shop.abandoned == 0)

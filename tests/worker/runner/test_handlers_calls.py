@@ -280,6 +280,13 @@ async def test_current_task_context_exposes_array_index_item_and_dependency_resu
     ]  # fmt: skip
 
 
+async def test_idempotency_key_is_task_id_unless_task_keeps_key_of_retried_task(stage: HandlerHarness) -> None:
+    original = stage.launch_request("work_key")
+    retry = LaunchRequest(new_key(), TaskSpec("work_key", params=b"{}", key_source=original.key.task_id))
+    for key in stage.start_all(original, retry):
+        assert result_of(await stage.wait_finished(key)) == original.key.task_text
+
+
 @pytest.mark.parametrize("type", ["who", "who_async"])
 async def test_current_task_context_exposes_task_id_attempt_number_and_fencing_token(
     stage: HandlerHarness, type: str

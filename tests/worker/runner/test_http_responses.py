@@ -13,6 +13,7 @@ from taskd.errors import INVALID_RESPONSE_TYPE
 from taskd.worker.runner.http import HttpRunner
 from taskd.worker.runner.http_client import HEADERS_MAX, DirectCalls
 from taskd.worker.runner.http_connection import HEAD_BYTES_MAX
+from tests.api.loops import on_both_loops
 from tests.support.raw_service import NO_CONTENT, raw_service
 from tests.support.runner_harness import AttemptRecorder, FinishedAttempt, new_key
 
@@ -93,6 +94,7 @@ SUCCESSES = {
 
 @pytest.mark.parametrize("type", ["resize", "http"])
 @pytest.mark.parametrize("name", SUCCESSES)
+@on_both_loops
 async def test_evident_success(name: str, type: str) -> None:
     response, result = SUCCESSES[name]
     finished = await call([response], type)
@@ -100,6 +102,7 @@ async def test_evident_success(name: str, type: str) -> None:
 
 
 @pytest.mark.parametrize("response", [unsized(b"", status=103) + sized(b"true") + NOTICE, chunked(b"true") + NOTICE])
+@on_both_loops
 async def test_success_does_not_depend_on_how_response_is_split(response: bytes) -> None:
     for split in range(1, len(response)):
         assert (await call([response[:split], response[split:]])).report.result == b"true", response[:split]
@@ -154,6 +157,7 @@ MALFORMED = {
 
 @pytest.mark.parametrize("type", ["resize", "http"])
 @pytest.mark.parametrize("name", MALFORMED)
+@on_both_loops
 async def test_invalid_http_is_retried_only_without_successful_status(name: str, type: str) -> None:
     finished = await call([MALFORMED[name]], type)
     assert (finished.error.type, finished.report.is_final) == (INVALID_RESPONSE_TYPE, True)
@@ -170,6 +174,7 @@ async def test_invalid_http_is_retried_only_without_successful_status(name: str,
         (unsized(b"12"), True),
     ],
 )
+@on_both_loops
 async def test_broken_connection_after_successful_status_may_be_retried(response: bytes, *, resets: bool) -> None:
     finished = await call([response], resets=resets)
     assert finished.outcome is Outcome.EXCEPTION

@@ -310,6 +310,11 @@ def who() -> list[Any]:
     return [current().task_id, current().attempt, current().fence]
 
 
+@task("work_key")
+def work_key() -> str:
+    return current().idempotency_key
+
+
 @task("surroundings")
 def surroundings() -> list[Any]:
     it = current()
