@@ -54,7 +54,8 @@ def test_https_token_inherits_task_type_restrictions_of_its_user(
 
 
 def test_package_version_matches_taskd() -> None:
-    assert json.loads((php_guide.ROOT / "clients/php/composer.json").read_text())["version"] == VERSION
+    package = json.loads((php_guide.ROOT / "clients/php/composer.json").read_text())
+    assert package["version"] == VERSION.partition(".dev")[0]  # `composer require` refuses a development version.
 
 
 @pytest.mark.skipif(not LARAVEL.exists(), reason="apt install php-laravel-framework")
