@@ -1,22 +1,30 @@
-"""Prints the fault matrix at the end of a run."""
+"""Prints the fault matrices at the end of a run."""
 
 import pytest
 
-from tests.faults.table import TABLE, faults
+from tests.faults.call_table import CALL_TABLE
+from tests.faults.table import TABLE, Row, faults
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    _print_matrix(terminalreporter, TABLE, "sweeps", "table.py")
+    _print_matrix(terminalreporter, CALL_TABLE, "calls", "call_table.py")
+
+
+def _print_matrix(terminalreporter: pytest.TerminalReporter, table: dict[str, Row], workload: str, file: str) -> None:
     """Print one line per fault that ran, and one line per row for its omitted cells."""
     outcomes = {
         report.nodeid.partition("[")[2].removesuffix("]"): _outcome(report)
         for status in ("passed", "skipped", "failed", "error")
         for report in terminalreporter.stats.get(status, ())
-        if "::test_cluster_keeps_its_invariants_under_injected_fault[" in report.nodeid
+        if f"::test_{workload}_under_injected_fault[" in report.nodeid
     }
-    names = [name for name, _ in faults() if name in outcomes]
-    is_whole_table = len(names) == len(list(faults()))
-    terminalreporter.write_sep("=", "fault matrix")
-    for row_name, row in TABLE.items():
+    names = [name for name, _ in faults(table) if name in outcomes]
+    if not names:
+        return
+    is_whole_table = len(names) == len(list(faults(table)))
+    terminalreporter.write_sep("=", f"fault matrix: {workload}")
+    for row_name, row in table.items():
         tried = [name for name in names if name.startswith(f"{row_name}-")]
         for name in tried:
             terminalreporter.write_line(f"{name:42} {outcomes[name]}", red=outcomes[name].startswith("FAILED"))
@@ -24,7 +32,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         if omitted and is_whole_table:
             terminalreporter.write_line(f"{row_name:42} omitted: {', '.join(omitted)}")
     if is_whole_table:
-        terminalreporter.write_line("tests/faults/table.py gives the reason for each omitted cell.")
+        terminalreporter.write_line(f"tests/faults/{file} gives the reason for each omitted cell.")
 
 
 def _outcome(report: pytest.TestReport) -> str:

@@ -10,15 +10,33 @@ from tests.faults.lab import Lab, repeating
 from tests.faults.sweeps import SweepWorkload
 
 WHOLE_CLUSTER = ""  # the `node` of a cluster-wide problem
+CRASH_LIMIT = 3
 
 
 class MayFail(Enum):
-    """Which array tasks may fail. Every member but NONE is documented in docs/explanation/promises.md."""
+    """Which tasks may fail. Every member but NONE is documented in docs/explanation/promises.md."""
 
     NONE = "none"
     RUNNING = "those whose command ran when its disk filled or went missing"
     LOST_TOO_OFTEN = "those that have lost three attempts"
     ALL = "all, because two disks were lost at once"
+
+
+class MayRepeat(Enum):
+    """Which calls to a service may be repeated. Only those on WORKER can be, until the cluster has recovered."""
+
+    NONE = "none"
+    FAILED = "those that the service failed or did not finish in time"
+    LOST = "those whose worker lost its connection to the service or to the leader"
+
+
+@dataclass(frozen=True)
+class CallOptions:
+    """The service's declaration, and the duration of its long calls."""
+
+    retries: int = 0
+    timeout_s: float = 600.0
+    long_call_s: float = 12.0  # Outlasts a failover, the detection of a lost worker, and the default `stop_grace_s`.
 
 
 @dataclass(kw_only=True)
@@ -28,7 +46,9 @@ class Fault:
     variant: str = ""  # distinguishes the faults of one cell
     # The sweep with new files that is submitted during the fault.
     workload: SweepWorkload = field(default_factory=SweepWorkload)
+    call_options: CallOptions = CallOptions()
     may_fail: MayFail = MayFail.NONE
+    may_repeat: MayRepeat = MayRepeat.NONE
     reported_as: str = ""  # the kind of problem that must be reported for the machine, even if all sweeps finish
 
     @property
@@ -77,7 +97,7 @@ class FaultWrapper(Fault):
 class Flapping(FaultWrapper):
     """Repeatedly injects and repairs the wrapped fault.
 
-    Each occurrence is too short to be reported by itself, and the sweep spans several.
+    Each occurrence is too short to be reported by itself, and the work spans several.
     """
 
     bad_s: float = 4.0

@@ -45,6 +45,7 @@ class Lab(Replicas):
         self.cleanup = cleanup
         self.settings: dict[str, dict[str, str]] = defaultdict(dict)  # the environment variables of each machine
         self.with_private_mounts: set[str] = set()  # machines whose daemon runs in a private mount namespace
+        self.without_fork: set[str] = set()  # machines whose daemon is started with the current `sys.executable`
         self.without_auto_restart: set[str] = set()  # machines whose daemon is not restarted when it exits
         self._daemons_lock = threading.Lock()  # Held to start, kill or poll a daemon.
 
@@ -57,6 +58,7 @@ class Lab(Replicas):
         daemon = super().add(name, role, *options, env=variables, prefix=prefix)
         daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Preloading requires an exec.
         daemon.is_forked &= name not in self.with_private_mounts  # `ip netns exec` creates that namespace.
+        daemon.is_forked &= name not in self.without_fork
         return daemon
 
     def start_cluster(self) -> None:

@@ -2,17 +2,18 @@
 
 import itertools
 import os
-import resource
 import signal
+import subprocess
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from taskd.util.system import linux
 from taskd.util.system.subprograms import PROGRAMS
 from taskd.worker.supervisor.process_tree import read_command_line, read_name
 from taskd.worker.supervisor.shim.process import SHIM_NAME
-from tests.faults.fault import FaultWrapper, OnMachine
+from tests.faults.fault import Fault, FaultWrapper, OnMachine
 from tests.faults.lab import HEALTHY_WORKER, WORKER, Lab
 from tests.faults.sweeps import SweepWorkload
 from tests.support.cluster import HANDLERS, eventually, supervisor_pid
@@ -45,6 +46,7 @@ shims = named(SHIM_NAME)
 file_server = running("files")
 store_process = running("store")
 handler_processes = running("handlers")
+http_processes = running("http")
 
 
 @dataclass
@@ -73,6 +75,25 @@ class DaemonGone(OnMachine):
     def active(self, lab: Lab) -> Iterator[None]:
         with lab.daemon_killed(self.machine):
             yield
+
+
+@dataclass
+class Restarted(Fault):
+    """These machines' daemons get SIGTERM, and start again once they have exited."""
+
+    victims: tuple[str, ...]
+
+    @property
+    def machines(self) -> tuple[str, ...]:
+        return self.victims
+
+    @contextmanager
+    def active(self, lab: Lab) -> Iterator[None]:
+        pids = {machine: lab.pid(machine) for machine in self.victims}
+        for pid in pids.values():
+            os.kill(pid, signal.SIGTERM)
+        yield
+        eventually(lambda: all(lab.pid(machine) != pid for machine, pid in pids.items()))
 
 
 @dataclass
@@ -111,14 +132,21 @@ class OutOfDescriptors(_ProcessFault):
 
     @contextmanager
     def active(self, lab: Lab) -> Iterator[None]:
-        limits = {pid: resource.prlimit(pid, resource.RLIMIT_NOFILE) for pid in self.pids(lab)}
-        for pid, (_, hard) in limits.items():
+        limits = {pid: _prlimit(pid, "--nofile", "--output=SOFT", "--noheadings") for pid in self.pids(lab)}
+        for pid in limits:
             used = {int(name) for name in os.listdir(f"/proc/{pid}/fd")}
             first_free = next(number for number in itertools.count() if number not in used)
-            resource.prlimit(pid, resource.RLIMIT_NOFILE, (first_free, hard))
+            _prlimit(pid, f"--nofile={first_free}:")
         yield
         for pid in limits.keys() & lab.processes(self.machine):
-            resource.prlimit(pid, resource.RLIMIT_NOFILE, limits[pid])
+            _prlimit(pid, f"--nofile={limits[pid]}:")
+
+
+def _prlimit(pid: int, *options: str) -> str:
+    """Run `prlimit` as the process's user, because root in a container may not change other users' limits."""
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    user, group = (int(status[name].split()[0]) for name in ("Uid", "Gid"))
+    return subprocess.check_output(["prlimit", f"--pid={pid}", *options], text=True, user=user, group=group).strip()
 
 
 @dataclass

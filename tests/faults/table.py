@@ -1,9 +1,9 @@
-"""The fault matrix: everything that taskd depends on (rows) against every way in which it can fail (columns).
+"""The fault matrix for sweeps: everything that taskd depends on (rows) against every way it can fail (columns).
 
 A cell holds a fault, a list of faults, or the reason why it is omitted. oracle.py defines the expected behavior.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from tests.faults.clocks import DAY_S, ClockJump, DeadClockBattery
@@ -223,7 +223,7 @@ TABLE = {
     ),
     "command": omitted_row(USER_CODE),
     "executor_process": omitted_row(USER_CODE),
-    "http_process": omitted_row("a sweep with files makes no HTTP calls; tests/worker/runner tests this process"),
+    "http_process": omitted_row("a sweep with files makes no HTTP calls: see call_table.py"),
     "nvidia_smi": omitted_row("a sweep needs no GPU; see tests/install/test_booted_gpus.py"),
     # -- Disks and directories -----------------------------------------------------------------------------------------
     "leader_disk": scheduler_disk_row(LEADER)._replace(
@@ -441,16 +441,16 @@ SAMPLE = {
 }
 
 
-def cells() -> Iterator[tuple[str, Cell]]:
+def cells(table: Mapping[str, Row]) -> Iterator[tuple[str, Cell]]:
     """Yield each cell with its name, ROW-COLUMN."""
-    for name, row in TABLE.items():
+    for name, row in table.items():
         for column, cell in row._asdict().items():
             yield f"{name}-{column}", cell
 
 
-def faults() -> Iterator[tuple[str, Fault]]:
+def faults(table: Mapping[str, Row]) -> Iterator[tuple[str, Fault]]:
     """Yield each fault with its name: the cell's name, plus the variant if the cell has several faults."""
-    for name, cell in cells():
+    for name, cell in cells(table):
         if isinstance(cell, Fault):
             yield name, cell
         elif isinstance(cell, list):
