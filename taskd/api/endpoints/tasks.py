@@ -146,7 +146,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
         tasks += notifications_for(tasks)
         # A list is accepted atomically, so check it for conflicts first. Resubmitting a single existing task is a
         # no-op, so it is compared afterward, which saves a read per new task.
-        compared = await count_existing(tasks, service) if may_exist and len(tasks) > 1 else 0
+        compared = await count_existing(tasks, service, request) if may_exist and len(tasks) > 1 else 0
         receipt = await submit_with_inputs(tasks, service, may_use_reserve=request.may_use_reserve)
         known = receipt.known
         del tasks[count:]  # The response lists only the request's own tasks.
@@ -165,7 +165,7 @@ async def submit(request: ApiRequest, service: Service) -> ApiResponse:
 
         existing = sum(await time_slicer.map(existed_before, range(len(tasks)))) if known else 0
         if existing > compared:  # A single task, or a concurrent request with the same IDs won the race.
-            await count_existing(tasks, service)  # Raises Conflict if an existing task has different content.
+            await count_existing(tasks, service, request)  # Raises Conflict if an existing task has different content.
         tasks.reverse()  # The next line frees the tasks one by one: freeing a long list in one go takes 40 ms.
         ids = await time_slicer.map(lambda _: tasks.pop().id, range(len(tasks)))
         accepted = Accepted(await time_slicer.map(id_text, ids), receipt.durability, existing, warnings)

@@ -107,6 +107,7 @@ def read_submission(
     to: str = "",
     verb: str = "submit",
     is_scheduled: bool = False,
+    has_key: bool = False,
 ) -> PreparedSubmission:
     """Build the submission that the command line specifies. Raises UsageError."""
     task = with_command(options, submission, verb=verb)
@@ -114,7 +115,7 @@ def read_submission(
     task = task._replace(array=array, input=None)  # `prepare_submission` reads --input once for all tasks.
     if options.input == "-" and submission.reads_stdin:
         raise click.UsageError("standard input can only be read once: specify a file for --input")
-    task = with_resolved_dependencies(session, task)
+    task = with_resolved_dependencies(session, task, has_key=has_key)
     if submission.from_toml is not None:
         tasks, run = _read_toml_tasks(submission.from_toml, task, is_scheduled=is_scheduled)
         steps = prepare_submission(
@@ -213,7 +214,7 @@ def submit(
     """Submit tasks to run in the background, and print their IDs."""
     if to and not wait:
         raise click.UsageError(f"--to needs --wait. Or get the files later: taskd fetch ID --to {shlex.quote(to)}")
-    prepared = read_submission(session, submission, options, to=to)
+    prepared = read_submission(session, submission, options, to=to, has_key=key is not None)
     if dry_run or not (wait or quiet):
         warn_about_missing_files(prepared.missing)
     _warn_if_input_unread(submission, options)
@@ -223,6 +224,10 @@ def submit(
     if key is not None and prepared.is_batch:
         raise click.UsageError("--idempotency-key is for one task; in a file, give each task a unique `id`")
     accepted = _submit_all(session, prepared, key)
+    if accepted["existing"] and key is not None:
+        warn("the task was already submitted with the same key, and is not submitted again")
+    elif accepted["existing"] and prepared.json_tasks is not None:
+        warn(f"already submitted with the same `id`, and not submitted again: {plural(accepted['existing'], 'task')}")
     if not (as_json or quiet):
         session.retry_for(0.0)  # The task is accepted; the hints below are not worth a delay.
         _warn_about_cluster(session, accepted)
@@ -235,8 +240,6 @@ def submit(
         print_json(accepted)
     else:
         _print_ids(accepted["ids"], quiet, prepared.run)
-        if key is not None and accepted["existing"]:
-            note("the task was already submitted with the same key")
     return 0
 
 
