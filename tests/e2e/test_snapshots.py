@@ -164,7 +164,7 @@ def test_manual_retry_uses_previous_snapshot_only_if_requested(fresh: Cluster) -
         assert taskd([*suggested, "--wait"]) == 0
         assert displaced_files(result_of(client.find("last")).origins[0]) == {"ckpt": "torn\n"}
         with pytest.raises(ApiError, match="no previous snapshot found"):
-            task.retry(previous_snapshot=True)
+            client.find("last").retry(previous_snapshot=True)
 
 
 def test_retry_warns_that_local_edit_is_ignored_if_task_rewrote_that_file(fresh: Cluster) -> None:

@@ -32,6 +32,7 @@ class SweepModel:
     def __init__(self) -> None:
         self.states = dict.fromkeys(INDEXES, "running")
         self.marks: dict[int, str] = {}
+        self.retried_failures: set[int] = set()  # the indexes whose previous run was unsuccessful
 
     def indexes_in(self, *states: str) -> list[int]:
         return [number for number in INDEXES if self.states[number] in states]
@@ -43,8 +44,16 @@ class SweepModel:
     def cancel(self, numbers: list[int]) -> None:
         self.states |= {number: "cancelled" for number in numbers if self.states[number] == "running"}
 
-    def retry(self, numbers: list[int]) -> None:
+    def retry(self, numbers: list[int], selected_by_id: set[int]) -> None:
+        """Rerun these indexes. Successful retries are skipped, unless a successful task is selected deliberately."""
+        successes = set(numbers).intersection(self.indexes_in("succeeded"))
+        if successes <= self.retried_failures - selected_by_id:
+            numbers = [number for number in numbers if number not in successes]
         for number in numbers:
+            if self.states[number] == "succeeded":
+                self.retried_failures.discard(number)
+            elif self.states[number] != "running":
+                self.retried_failures.add(number)
             self.states[number] = "running"
             self.marks.pop(number, None)
 
@@ -115,8 +124,11 @@ class SweepHistory:
             self.model.indexes_in("failed", "cancelled"), self.model.indexes_in("failed")
         )
         self.step_log.append(f"retry {args}")
+        sweep_name = args[0].partition(".")[0]
+        tasks = self.api.ok("GET", f"/v1/tasks?in={self.name}")["tasks"]
+        in_named_array = {task["index"] for task in tasks if task["array"].endswith(sweep_name)}
         self.ids += self.out("retry", *args).split()
-        self.model.retry(numbers)
+        self.model.retry(numbers, in_named_array)
 
     def merge(self) -> None:
         self.step_log.append("merge")
