@@ -146,7 +146,8 @@ CALL_TABLE = {
         gone=CablePulled(LEADER),
         hangs=losing(OneWay(LEADER, WORKER)),
         full="these calls are too small to fill a link",
-        flaps=Flapping(CablePulled(LEADER), bad_s=8, good_s=4, may_fail=MayFail.NONE),
+        # The isolated scheduler declares the workers lost, or elects itself, and returns with that history.
+        flaps=Flapping(CablePulled(LEADER), bad_s=8, good_s=4, may_repeat=MayRepeat.ANYWHERE),
     ),
     "worker_link": row(
         "worker_link",

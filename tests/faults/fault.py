@@ -23,11 +23,12 @@ class MayFail(Enum):
 
 
 class MayRepeat(Enum):
-    """Which calls to a service may be repeated. Only those on WORKER can be, until the cluster has recovered."""
+    """Which calls to a service may be repeated, until the cluster has recovered."""
 
     NONE = "none"
-    FAILED = "those that the service failed or did not finish in time"
-    LOST = "those whose worker lost its connection to the service or to the leader"
+    FAILED = "those that WORKER's instance failed or did not finish in time"
+    LOST = "those on WORKER, which lost its connection to the service or to the leader"
+    ANYWHERE = "all, because two leaders merge their histories while calls are open"
 
 
 @dataclass(frozen=True)

@@ -104,23 +104,29 @@ class Audit:
     def _check_limit(self) -> Iterator[str]:
         """A call stops counting when it times out, or when its worker is lost, even if its result arrives later."""
         limited = {step.id for step in self.steps if step.is_limited}
-        is_exempt = self._is_exposed if self.may_repeat is MayRepeat.LOST else self._is_discarded
+        is_exempt = self._is_exposed if self._may_lose_calls else self._is_discarded
         if (peak := _peak(call for call in self.calls if call.task in limited and not is_exempt(call))) > LIMIT:
             yield f"{peak} calls ran at once under a limit of {LIMIT}"
 
     def _check_max_concurrent(self) -> Iterator[str]:
         """A call that timed out still counts, but not one that the worker has lost."""
-        counted = [it for it in self.calls if not (self.may_repeat is MayRepeat.LOST and self._is_discarded(it))]
+        counted = [it for it in self.calls if not (self._may_lose_calls and self._is_discarded(it))]
         for machine in sorted({call.machine for call in counted}):
             if (peak := _peak(call for call in counted if call.machine == machine)) > MAX_CONCURRENT:
                 yield f"{peak} calls ran at once on {machine}, with max_concurrent = {MAX_CONCURRENT}"
+
+    @property
+    def _may_lose_calls(self) -> bool:
+        return self.may_repeat in (MayRepeat.LOST, MayRepeat.ANYWHERE)
 
     def _calls(self, step: Step) -> list[Call]:
         return [call for call in self.calls if call.task == step.id]
 
     def _is_exposed(self, call: Call) -> bool:
         """Whether the fault may have interrupted the call."""
-        return self.may_repeat is not MayRepeat.NONE and call.machine == WORKER and call.started_at < self.recovered_at
+        if self.may_repeat is MayRepeat.NONE or call.started_at >= self.recovered_at:
+            return False
+        return call.machine == WORKER or self.may_repeat is MayRepeat.ANYWHERE
 
     def _is_discarded(self, call: Call) -> bool:
         """Whether the call was exposed to the fault, and its task does not have its result."""

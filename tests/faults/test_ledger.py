@@ -44,6 +44,7 @@ CORRECT = [
     CHAIN,
     audit([FIRST], call(FIRST, 0, ended_at=None, has_worked=False), call(FIRST, 5, HEALTHY_WORKER), **LOST),
     audit([FIRST, SECOND], results=LOST_CHAIN, may_fail=MayFail.LOST_TOO_OFTEN),
+    audit([FIRST], call(FIRST, 0, HEALTHY_WORKER), call(FIRST, 5, HEALTHY_WORKER), may_repeat=MayRepeat.ANYWHERE),
     simultaneous(LIMIT, WORKER, is_limited=True),
     simultaneous(LIMIT + 1, WORKER, is_limited=True, **TIMED_OUT),
     simultaneous(MAX_CONCURRENT, WORKER, is_limited=False),
