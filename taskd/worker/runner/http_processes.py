@@ -16,7 +16,14 @@ from taskd.protocol.messages import AttemptKey
 from taskd.util.system import subprograms
 from taskd.util.system.hangs import HangDetector
 from taskd.worker.runner.base import WorkerContext, log_runner_event
-from taskd.worker.runner.http_program import CallFinished, CancelCall, HalfCloseCall, ReadyForCalls, StartCall
+from taskd.worker.runner.http_program import (
+    CallFinished,
+    CancelCall,
+    HalfCloseCall,
+    PingProcess,
+    ReadyForCalls,
+    StartCall,
+)
 from taskd.worker.runner.http_response import CallResult
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.runner.task_process import TaskProcess
@@ -119,7 +126,7 @@ class HttpProcess:
             self._requests = process.add_request_socket()
             process.start(StartProcess(name, _encode(command), owner=owner, origin=origin), self)
         self._process = process
-        self._hang_detector = HangDetector(self._pending_read_marker, self._on_hung)
+        self._hang_detector = HangDetector(self._probe, self._on_hung)
         self._start_timer = self._loop.call_later(START_TIMEOUT_S, self._on_hung)
 
     @property
@@ -169,13 +176,17 @@ class HttpProcess:
                 self._requests.send(_encode(start))
             self._unsent.clear()
 
-    def _pending_read_marker(self) -> int | None:
-        """Return the response count while a request is unread, otherwise None.
+    def _probe(self) -> int | None:
+        """Return the response count while a request is unread. Otherwise return None, and ping a process with calls.
 
         HangDetector reports a hang if this value stays the same for too long. A healthy process reads requests
-        immediately, even during other calls.
+        immediately, even during other calls. The ping is needed because a full service gets no further calls.
         """
-        return self._response_count if self._requests.has_unread_data else None
+        if self._requests.has_unread_data:
+            return self._response_count
+        if self._calls and self._is_ready:
+            self._requests.send(_encode(PingProcess()))
+        return None
 
     def _on_hung(self) -> None:
         """Stop the process because it does not start or read its requests, so that a new one replaces it."""

@@ -43,6 +43,10 @@ class HalfCloseCall(Struct, frozen=True, tag=True):
     number: int
 
 
+class PingProcess(Struct, frozen=True, tag=True):
+    """Has no effect. That the process reads it shows that it is not hung."""
+
+
 class ReadyForCalls(Struct, frozen=True, tag=True):
     """The first response. No request is sent before it, so a process that dies without it has made no call."""
 
@@ -54,7 +58,7 @@ class CallFinished(Struct, frozen=True, tag=True):
     result: CallResult
 
 
-_decode = msgspec.msgpack.Decoder(StartCall | CancelCall | HalfCloseCall).decode
+_decode = msgspec.msgpack.Decoder(StartCall | CancelCall | HalfCloseCall | PingProcess).decode
 
 
 def main(_arguments: list[str]) -> None:
@@ -80,7 +84,7 @@ async def _serve(worker: socket.socket) -> None:
         for message in map(_decode, frames):
             if isinstance(message, StartCall):
                 running[message.number] = message.key, group.create_task(call_and_respond(message))
-            elif message.number in running:
+            elif not isinstance(message, PingProcess) and message.number in running:
                 key, task = running[message.number]
                 if isinstance(message, HalfCloseCall):
                     if calls.half_close(key):

@@ -76,6 +76,15 @@ async def test_open_call_is_lost_with_its_process(caller: Caller, type: str, vic
     assert (await caller.wait_finished(key)).outcome is Outcome.OK
 
 
+@pytest.mark.usefixtures("quick_hangs")
+async def test_open_call_is_lost_if_its_process_hangs_and_no_other_call_follows(caller: Caller) -> None:
+    key = caller.start()
+    await caller.service.next_call()
+    (pid,) = (pid for pid in descendants(caller.supervisor.pid) if not is_supervisor_fork(pid))
+    os.kill(pid, signal.SIGSTOP)
+    assert (await caller.wait_finished(key)).outcome is Outcome.LOST
+
+
 async def test_open_calls_are_not_limited_by_usual_descriptor_limit(caller: Caller) -> None:
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))  # for the service's ends
