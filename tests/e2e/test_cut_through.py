@@ -26,7 +26,7 @@ RESULT_BYTES = 12_000_000
 UPLOAD_S = 4
 THROTTLED_UPLOAD_S = 60  # until the client's node has joined the transfer, which takes longer on a busy machine
 UPLOADER = 3  # the host of the first worker
-SETTINGS = {"TASKD_WORKER_TASK_USER": "self", "TASKD_API_SOCKET_MODE": "0666"}
+SETTINGS = {"TASKD_WORKER_TASK_USER": "self", "TASKD_API_SOCKET_MODE": "0666", "TASKD_API_READ": "all"}
 TASKD = (sys.executable, "-m", "taskd")
 OPTIONS = ("--constraint", "node=worker1", "--fetch", "model", "--")
 SUBMIT = "submit_command(sys.argv[1:], fetch=['model'], constraints=['node=worker1'])"
