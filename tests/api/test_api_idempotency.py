@@ -163,3 +163,11 @@ async def test_delay_of_dependent_task_is_stored_as_duration(service: FakeServic
     assert times == [(60, 0, service.now + 90), (0, 2e9, 0)]
     status, response = await service.call("POST", "/v1/tasks", step | {"delay": 60, "deadline": 30})
     assert (status, response["error"]["field"]) == (400, "deadline")
+
+
+async def test_dry_run_reports_an_ambiguous_name(service: FakeService) -> None:
+    part = {"argv": ["true"], "name": "part"}
+    status, response = await service.call(
+        "POST", "/v1/tasks/plan", [part, part, {"argv": ["true"], "after": ["@part"]}]
+    )
+    assert (status, response["error"]["field"]) == (400, "[2].after[0]")

@@ -124,6 +124,17 @@ async def test_task_whose_retry_has_succeeded_is_rejected_by_id(service: FakeSer
     await rejected(service, first)
 
 
+@pytest.mark.parametrize("reference", ["order-17", "last"])
+async def test_repeated_retry_by_name_does_not_run_the_successful_retry_again(
+    service: FakeService, reference: str
+) -> None:
+    fail(service, await add_call(service, name="order-17"))
+    second = succeed(service, await retry_one(service, reference))
+    assert second[-8:] in (await rejected(service, reference))["message"]
+    succeed(service, await retry_one(service, second[-8:]))
+    await retry_one(service, reference)  # This one repeats a success on purpose.
+
+
 async def test_other_selected_tasks_are_still_retried(service: FakeService) -> None:
     done, other = [fail(service, await add_call(service, name=name)) for name in ("a", "b")]
     success = succeed(service, await retry_one(service, done))
@@ -195,7 +206,10 @@ async def test_call_without_upstream_result_and_its_dependents_are_not_retried(
     other = fail(service, await add_call(service))
     purge(service, upstream)
     for task in (call, step, command):
-        assert upstream[-8:] in (await rejected(service, task, other))["message"]
+        assert upstream[-8:] in (await rejected(service, task))["message"]
+    another = fail(service, await add_call(service))
+    response = await retry(service, call, another)
+    assert (response["retry_of"], skipped(response)) == ([another], {call: ("upstream_purged", None)})
     response = await retry(service, states=["failed", "cancelled"])
     assert response["retry_of"] == [other]
     assert skipped(response) == dict.fromkeys((call, step, command), ("upstream_purged", None))

@@ -297,3 +297,17 @@ def test_reserved_capacity_requires_admin_request_from_scheduler_node_not_worker
     caller: Caller, origin: Role, may: bool
 ) -> None:
     assert ApiRequest("PUT", PATH, {}, caller, origin=origin).may_use_reserve == may
+
+
+async def test_stored_schedule_with_an_ambiguous_name_still_runs_and_can_be_paused(
+    service: FakeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    part = TASK | {"name": "part"}
+    schedule = NIGHTLY | {"tasks": [part, part, TASK | {"after": ["@part"]}]}
+    assert (await service.call("PUT", PATH, schedule))[0] == 400
+    with monkeypatch.context() as patch:
+        patch.setattr("taskd.api.submit.validate.check_shared_names", lambda *_: asyncio.sleep(0))
+        assert (await service.call("PUT", PATH, schedule))[0] == 200
+    assert (await service.call("POST", f"{PATH}/run"))[0] == 200
+    status, paused = await service.call("PUT", PATH, schedule | {"paused": True})
+    assert (status, paused["paused"]) == (200, True)

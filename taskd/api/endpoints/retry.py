@@ -167,8 +167,6 @@ async def _collect_retries(
     rows = sorted(rows, key=list_position)  # The retries are queued in the order of the original submissions.
     related = RelatedTasks(builder, service)
     rows, skipped = await Eligibility(builder, related, selection.ids, service).split(rows)
-    if is_by_id and (without_upstream := [task for task in skipped if task.reason == "upstream_purged"]):
-        raise _rejection(without_upstream)
     skip_reason = await builder.add_selected([row for row in rows if row.type != NOTIFY], is_by_id=is_by_id)
     await related.add_prerequisites()
     not_retried = await related.add_dependents()

@@ -72,7 +72,9 @@ async def put_schedule(request: ApiRequest, service: Service) -> ApiResponse:
             f"invalid schedule name {name!r}: use up to 63 letters, digits, dots, hyphens and underscores"
         )
     requested = decode(_request, request.body)
-    schedule = await _validated_schedule(requested, owner, request, service)
+    stored = service.cluster.metadata.get("schedule", owner, name)
+    keeps_tasks = stored is not None and _are_same_tasks(_stored_schedule(stored).tasks, requested.tasks)
+    schedule = await _validated_schedule(requested, owner, request, service, keeps_tasks=keeps_tasks)
     row = service.cluster.metadata.get("schedule", owner, name)
     before = _stored_schedule(row) if row is not None else None
     if owner != request.caller.user:
@@ -188,7 +190,7 @@ def _migrated_task(task: msgspec.Raw) -> msgspec.Raw:
 
 
 async def _validated_schedule(
-    requested: ScheduleRequest, owner: str, request: ApiRequest, service: Service
+    requested: ScheduleRequest, owner: str, request: ApiRequest, service: Service, *, keeps_tasks: bool
 ) -> Schedule:
     """Build the Schedule for a request, validating everything that can be checked before the first run.
 
@@ -210,7 +212,8 @@ async def _validated_schedule(
     if len(split_list(body)) > ATOMIC_TASKS_MAX:
         raise TooLarge(f"a schedule has at most {ATOMIC_TASKS_MAX} tasks, because each run is accepted atomically")
     submission = _submit_request(body, owner, request.origin)
-    await service.tasks.protect_files(await build_new_tasks(submission, service, lambda index: index.to_bytes(16)))
+    tasks = await build_new_tasks(submission, service, lambda index: index.to_bytes(16), is_stored=keeps_tasks)
+    await service.tasks.protect_files(tasks)
     for task in map(_decode_submission, split_list(body)):
         if task.id or task.at:
             raise InvalidRequest(
@@ -387,9 +390,7 @@ async def _submit(run: ScheduledRun, row: MetadataRow, service: Service, origin:
     """
     schedule = _stored_schedule(row)
     request = _submit_request(bytes(schedule.tasks), run.owner, _least_trusted(origin, schedule.origin))
-    base_tasks = await build_new_tasks(
-        request, service, _id_generators(row, run.at_utc, service)[0], is_scheduled_run=True
-    )
+    base_tasks = await build_new_tasks(request, service, _id_generators(row, run.at_utc, service)[0], is_stored=True)
     tasks = await service.time_slicer.map(_marked_as_scheduled, base_tasks)
     notifications = notifications_for(tasks, only_failures=True)
     receipt = await submit_with_inputs(tasks + notifications, service, run)

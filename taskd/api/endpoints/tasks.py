@@ -194,7 +194,7 @@ async def plan(request: ApiRequest, service: Service) -> ApiResponse:
     """Validate a submission and return the tasks that it would create, without accepting it."""
     if len(split_list(request.body)) > PLAN_MAX:
         raise TooLarge(f"a plan may contain at most {PLAN_MAX} tasks")
-    tasks = await build_new_tasks(request, service, lambda index: bytes(16))
+    tasks = await build_new_tasks(request, service, lambda index: index.to_bytes(16))
     count = sum(array_size(task.spec.array) if task.spec.array is not None else 1 for task in tasks)
     commands = _first_commands(tasks[0]) if len(tasks) == 1 else []
     examples = await service.time_slicer.map(_planned_example, tasks)

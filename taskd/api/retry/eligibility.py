@@ -48,6 +48,8 @@ class Eligibility:
                 rows_by_sweep[await self._sweeps.of_row(row)].append(row)
             elif row.retried_as and row.state != SUCCEEDED and not is_array(row.id):
                 await self._check_retries(row)
+            elif row.state == SUCCEEDED and not is_array(row.id) and await self._is_unwanted_repeat(row):
+                self._skip_succeeded(row, row.id)
         for sweep, array_tasks in rows_by_sweep.items():
             if len(sweep.arrays) > 1 and not any(array.id in self._builder.already_created for array in sweep.arrays):
                 await self._check_array_retries(sweep, array_tasks)
@@ -73,6 +75,14 @@ class Eligibility:
                 self._skip_succeeded(row, retry.id)
                 return
             run = retry
+
+    async def _is_unwanted_repeat(self, row: TaskRow) -> bool:
+        """Whether a name or `last` found the successful retry of a failed task, as a repeated command does."""
+        spec = decode_spec(row.spec)
+        if not spec.retry_of or not self._written_ids or self._was_written(row.id):
+            return False
+        original = await self._builder.row(spec.retry_of)
+        return bool(spec.key_source) if original is None else original.state != SUCCEEDED
 
     async def _check_array_retries(self, sweep: Sweep, rows: list[TaskRow]) -> None:
         """Skip the tasks of a sweep that were unsuccessful until a retry succeeded.
@@ -108,9 +118,12 @@ class Eligibility:
 
     def _is_selected_by_id(self, row: TaskRow, sweep: Sweep) -> bool:
         """Whether the request has this array task's own ID, or the ID of the array that it ran in."""
-        array = sweep.array_with(array_task_index(row.id)).id.hex()
-        suffixes = (array[-length:] for length in range(ID_SUFFIX_CHARS_MIN, len(array) + 1))
-        return not self._written_ids.isdisjoint((row.id.hex(), *suffixes))
+        return row.id.hex() in self._written_ids or self._was_written(sweep.array_with(array_task_index(row.id)).id)
+
+    def _was_written(self, task_id: bytes) -> bool:
+        """Whether the request has this ID, or a suffix of it."""
+        text = task_id.hex()
+        return not self._written_ids.isdisjoint(text[-length:] for length in range(ID_SUFFIX_CHARS_MIN, len(text) + 1))
 
     def _skip_succeeded(self, row: TaskRow, retry: bytes) -> None:
         text = "its retry has succeeded"

@@ -131,12 +131,13 @@ def _with_constraints(spec: TaskSpec, added: tuple[str, ...]) -> TaskSpec:
 
 
 async def build_new_tasks(
-    request: ApiRequest, service: Service, task_id_for_index: Callable[[int], bytes], *, is_scheduled_run: bool = False
+    request: ApiRequest, service: Service, task_id_for_index: Callable[[int], bytes], *, is_stored: bool = False
 ) -> list[NewTask]:
     """Validate and convert all tasks in a request.
 
-    `task_id_for_index` generates the ID for the task at a given index, unless the client supplied one. Raises
-    InvalidRequest or TooLarge, identifying the offending field.
+    `task_id_for_index` generates the ID for the task at a given index, unless the client supplied one. `is_stored`
+    marks the tasks of an existing schedule, which keep their meaning even if a name is ambiguous. Raises InvalidRequest
+    or TooLarge, identifying the offending field.
     """
     validator = SubmissionValidator(is_batch(request.body), request, service, task_id_for_index)
     tasks = await service.time_slicer.map(validator.new_task, split_list(request.body))
@@ -147,7 +148,7 @@ async def build_new_tasks(
     check_fits_one_commit(tasks)
     if validator.linked:
         await resolve_arrays_and_dependencies(tasks, validator.linked, validator.client_ids, request, service)
-        if not is_scheduled_run:  # A stored schedule keeps its meaning.
+        if not is_stored:
             await check_shared_names(tasks, validator.linked, service)
     return tasks
 
