@@ -18,6 +18,7 @@ from aiohttp.connector import Connection
 from aiohttp.http_exceptions import HttpProcessingError
 
 HEAD_BYTES_MAX = 1 << 20  # The status lines and headers of one response, including interim responses.
+SYNTAX_ERROR_CHARS_MAX = 300  # The parser quotes the whole invalid line.
 
 _STATUS_LINE = re.compile(rb"HTTP/\d\.\d +(\d{3})")
 _BLANK_LINE = re.compile(rb"\n\r?\n")
@@ -85,7 +86,7 @@ class CallProtocol(ResponseHandler):
         super().data_received(data)
         error = self.exception()
         if isinstance(error, HttpProcessingError) and (self._body is None or not self._body.is_eof()):
-            self.syntax_error = error.message.partition("\n")[0].rstrip(":") or "it cannot be parsed"
+            self.syntax_error = error.message[:SYNTAX_ERROR_CHARS_MAX] or "it cannot be parsed"
             if self._body is not None:
                 self._body.set_exception(aiohttp.ClientPayloadError(self.syntax_error))
 
