@@ -33,6 +33,7 @@ LOG_INTERVAL_S = 10.0
 SYSTEMCTL_S_MAX = 5.0
 TASKS_LISTED_MAX = 3
 WORKER_POLL_S = 0.25
+WORKER_SIGNAL_DELAY_S_MAX = 1.5  # between the signals that one `systemctl` command sends to the two daemons
 WORKER_RESPONSE_S_MAX = 5.0
 
 
@@ -45,33 +46,35 @@ async def wait_for_local_worker(
     The worker's calls, and all clients, would have no scheduler until then.
     """
     worker_socket = str(Path(socket).with_name(paths.ROLE_SOCKET_NAMES["worker"]))
-    if await _is_stopping(worker_socket) is None:
-        return
-    is_logged = False
-    while True:
-        await asyncio.sleep(WORKER_POLL_S)  # Before the first check too: the worker's signal may follow ours.
-        if interrupted.is_set() or shell.exited.done() or not await _is_stopping(worker_socket):
+    signal_expected_until = time.monotonic() + WORKER_SIGNAL_DELAY_S_MAX
+    was_stopping = False
+    while not (interrupted.is_set() or shell.exited.done()):
+        may_be_signalled_later = time.monotonic() < signal_expected_until
+        try:
+            is_stopping = await _is_stopping(worker_socket)
+        except TimeoutError:  # The worker is busy or hung.
+            is_stopping = was_stopping
+        except OSError, TaskdError, msgspec.DecodeError:  # It has exited, or there is none.
             return
-        reporter.stopping(2 * STOP_MARGIN_S, "waiting for the worker on this machine")
-        if not is_logged:
+        if not (is_stopping or may_be_signalled_later):
+            return
+        if is_stopping and not was_stopping:
             log("info", "waiting for the worker on this machine to stop", advice="a second signal ends the wait")
-            is_logged = True
+        was_stopping = is_stopping
+        reporter.stopping(2 * STOP_MARGIN_S, "waiting for the worker on this machine")
+        await asyncio.sleep(WORKER_POLL_S)
 
 
-async def _is_stopping(socket: str) -> bool | None:
-    """Whether the daemon on this socket is stopping, or None if none responds."""
-    try:
-        async with asyncio.timeout(WORKER_RESPONSE_S_MAX):
-            reader, writer = await asyncio.open_unix_connection(socket)
-            with contextlib.closing(writer):
-                writer.write(encode_request("GET", "/readyz"))
-                response = ResponseReader()
-                body = b""
-                while not response.is_complete:
-                    body += b"".join(response.feed(await reader.read(4096)))
-        return msgspec.json.decode(body, type=Ready).is_stopping
-    except OSError, TaskdError, msgspec.DecodeError:  # This includes the timeout.
-        return None
+async def _is_stopping(socket: str) -> bool:
+    async with asyncio.timeout(WORKER_RESPONSE_S_MAX):
+        reader, writer = await asyncio.open_unix_connection(socket)
+        with contextlib.closing(writer):
+            writer.write(encode_request("GET", "/readyz"))
+            response = ResponseReader()
+            body = b""
+            while not response.is_complete:
+                body += b"".join(response.feed(await reader.read(4096)))
+    return msgspec.json.decode(body, type=Ready).is_stopping
 
 
 async def wait_until_stopped(

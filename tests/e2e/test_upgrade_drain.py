@@ -22,7 +22,8 @@ def fleet_of(head: Daemon, on_progress: Callable[[str], object] = print) -> Any:
             [sys.executable, "-m", "taskd", *arguments, f"--socket={head.socket}"], text=True
         )
 
-    return SimpleNamespace(local_machine=SimpleNamespace(taskd=taskd), console=SimpleNamespace(info=on_progress))
+    console = SimpleNamespace(info=on_progress)
+    return SimpleNamespace(local_machine=SimpleNamespace(taskd=taskd), console=console, run_on_each=lambda step: None)
 
 
 def workers(fleet: Any) -> list[Any]:
@@ -51,6 +52,14 @@ def test_interrupted_upgrade_resumes_only_the_workers_that_it_drained(fresh: Clu
     finally:
         signal.signal(number, previous)
     assert states(head) == {"worker1": "up", "worker2": "drained"}
+
+
+def test_upgrade_resumes_workers_that_a_killed_upgrade_left_drained(fresh: Cluster) -> None:
+    head = fresh.start().head
+    head.ok("POST", "/v1/nodes/worker1/drain", {"reason": drain.DRAIN_REASON})
+    with drain.drained(fleet_of(head), []):  # It found no leader, and so no workers.
+        pass
+    assert states(head) == {"worker1": "up"}
 
 
 def test_upgrade_waits_for_calls_and_sweeps_of_calls_but_not_for_commands(

@@ -38,8 +38,7 @@ def drained(fleet: Fleet, workers: list[Node]) -> Iterator[None]:
         for number in (signal.SIGTERM, signal.SIGHUP):  # Treat these like Ctrl-C.
             if signal.getsignal(number) == signal.SIG_DFL:
                 stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
-        if node_ids:
-            stack.callback(resume_workers, fleet)
+        stack.callback(resume_workers, fleet)  # Even if none is drained here: an earlier upgrade may have been killed.
         for error in run_in_parallel(node_ids, drain).values():
             raise ConfigError(f"no daemon was restarted, because a worker cannot be drained: {error.message}")
         yield
@@ -86,6 +85,7 @@ def wait_for_calls(fleet: Fleet, graces_s: Mapping[int, float]) -> set[int]:
             counts = Counter(nodes[task["worker"]]["name"] for task in tasks)
             listed = ", ".join(f"{count} on {name}" for name, count in sorted(counts.items()))
             fleet.console.info(f"waiting up to {max(remaining_s):.0f} s for open calls: {listed}")
+            fleet.run_on_each(lambda machine: machine.shell.run("true"))  # An idle ssh connection would expire.
         time.sleep(POLL_S)
     return set()
 

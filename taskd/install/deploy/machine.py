@@ -185,16 +185,16 @@ class ManagedMachine:
         if roles:
             self.run(shlex.join(["systemctl", f"--{self.scope}", verb, *map(self._unit, roles)]))
 
-    def begin_worker_restart(self, *, interrupts_calls: bool) -> None:
-        """Restart the worker without waiting for it. To interrupt its calls, signal the old process a second time."""
+    def restart_worker(self, wait_s: float, *, interrupts_calls: bool) -> None:
+        """Restart the worker, and wait at most `wait_s` for that. A second signal interrupts its calls."""
         systemctl = f"systemctl --{self.scope}"
         unit = shlex.quote(self._unit("worker"))
-        script = f"{systemctl} restart --no-block {unit}"
+        script = f"{systemctl} restart --no-block {unit} || exit"
         if interrupts_calls:
             main_pid = f"$({systemctl} show --value --property=MainPID {unit})"
-            script = f"""old={main_pid}; {script} || exit; sleep 0.5
+            script = f"""old={main_pid}; {script}; sleep 0.5
                 if [ "$old" != 0 ] && [ "$old" = "{main_pid}" ]; then kill -USR2 "$old" || true; fi"""
-        self.run(script)
+        self.run(f"{script}\ntimeout {wait_s:g} {systemctl} start {unit} || test $? = 124")
 
     def start_scheduler(self) -> None:
         """Start the scheduler, even if the worker is still stopping. systemd would otherwise wait for that."""

@@ -9,7 +9,7 @@ import shlex
 import time
 
 from taskd.errors import ConfigError
-from taskd.install.deploy.cluster import Node, connected_node, is_connected, list_nodes, wait_for_nodes
+from taskd.install.deploy.cluster import Node, connected_node, is_connected, wait_for_nodes
 from taskd.install.deploy.drain import DRAIN_REASON, drained, resume_workers, wait_for_calls
 from taskd.install.deploy.fleet import Fleet
 from taskd.install.deploy.inventory import read_inventory
@@ -18,7 +18,10 @@ from taskd.install.deploy.program import Program
 from taskd.install.deploy.shell import MachineFailed, Unreachable
 from taskd.version import VERSION
 
+LEADER_TIMEOUT_S = 15.0
 REJOIN_TIMEOUT_S = 90.0
+# The workers' head start over the schedulers. The whole outage must stay below the PHP client's 15 s of retries.
+WORKER_HEAD_START_S = 3.0
 ABORT_MESSAGE = "no daemon was restarted. Fix this, and run the command again"
 
 
@@ -69,10 +72,13 @@ def upgrade_machines(fleet: Fleet) -> None:
         _back_up(fleet)
     fleet.run_on_each(prepare, machines)
     abort_on_failure()
-    nodes = list_nodes(local_machine) if nodes else []  # Copying takes time. Without a leader, nothing can be drained.
+    nodes = wait_for_nodes(local_machine, bool, LEADER_TIMEOUT_S)
+    if machines and not nodes:
+        fleet.console.warn("the cluster has no leader, so the workers cannot be drained, and open calls may run again")
     workers = {it: node for it in machines if (node := connected_node(nodes, it.node_name, "worker")) is not None}
     with drained(fleet, list(workers.values())):
         overdue = wait_for_calls(fleet, {node["node_id"]: graces_s[it] for it, node in workers.items()})
+        abort_on_failure()
         fleet.run_on_each(lambda machine: machine.install(commands[machine], machine.roles), machines)
         abort_on_failure()
         _restart_together(fleet, machines, [it for it, node in workers.items() if node["node_id"] in overdue])
@@ -137,9 +143,8 @@ def _back_up(fleet: Fleet) -> None:
 def _restart_together(fleet: Fleet, machines: list[ManagedMachine], overdue: list[ManagedMachine]) -> None:
     """Restart all daemons on the new version, and interrupt the calls that are still open on the `overdue` machines.
 
-    The schedulers stop first, so that no old leader rejects a new worker and reassigns its tasks. They start again
-    without waiting for the workers, because no tasks can be submitted meanwhile. The new leader gives workers a grace
-    period, and a drained cluster starts no second attempt of a late worker's command.
+    The schedulers stop first, so that no old leader rejects a new worker and reassigns its tasks. They wait only
+    briefly for the workers, because no tasks can be submitted meanwhile. The new leader then waits `restart_grace_s`.
     """
     schedulers = [machine for machine in machines if "scheduler" in machine.roles]
     workers = [machine for machine in machines if "worker" in machine.roles]
@@ -147,7 +152,7 @@ def _restart_together(fleet: Fleet, machines: list[ManagedMachine], overdue: lis
         fleet.console.warn(f"{machine.label}: the calls that are still open are interrupted, and will run again")
     try:
         fleet.run_on_each(lambda machine: machine.systemctl("stop", ["scheduler"]), schedulers)
-        fleet.run_on_each(lambda it: it.begin_worker_restart(interrupts_calls=it in overdue), workers)
+        fleet.run_on_each(lambda it: it.restart_worker(WORKER_HEAD_START_S, interrupts_calls=it in overdue), workers)
     finally:  # Even after Ctrl-C, or the cluster would be left without a leader.
         fleet.run_on_each(ManagedMachine.start_scheduler, schedulers)
     fleet.run_on_each(lambda machine: machine.systemctl("start", ["worker"]), workers)  # Waits for the restart.

@@ -83,6 +83,7 @@ class Worker:
         self.leader: int | None = None
         self.is_stopping = False
         self._keeps_tasks = False  # this stop is a restart, so commands keep running
+        self._had_calls_at_stop = False
         self._forced_stop_reason = ""  # why the stop does not wait for result uploads
         self._is_registered = False
         self._offered_at = -inf
@@ -539,6 +540,7 @@ class Worker:
             return
         self.is_stopping = True
         self._keeps_tasks = event.keeps_tasks
+        self._had_calls_at_stop |= self.open_call_count > 0
         if self.leader is not None:
             self._effects.append(Send(self.leader, msg.Offering(self._effective_offer)))
         for key in list(self._run_queue):
@@ -601,7 +603,9 @@ class Worker:
             return has_timed_out or all(map(self._survives_restart, self._running.values()))
         if not self.is_stopping or self._running:
             return False
-        return not self._unacknowledged or not self._is_registered or has_timed_out
+        # The last call may end during a failover. The next leader would repeat it if its outcome stayed in the journal.
+        expects_leader = self._is_registered or self._had_calls_at_stop
+        return not self._unacknowledged or not expects_leader or has_timed_out
 
     @property
     def running_count(self) -> int:

@@ -699,6 +699,18 @@ def test_worker_shutdown_waits_longer_for_calls_than_for_executor_functions(
     assert interrupted_after_s == {function: grace_s, **dict.fromkeys(calls, wait_s)}
 
 
+def test_worker_whose_last_call_ends_during_failover_waits_briefly_for_next_leader(driver: WorkerDriver) -> None:
+    (key,) = driver.keys()
+    driver.run(key, type="http")
+    driver.worker.on_stop_requested(ev.StopRequested(10.0, call_wait_s=600.0), NOW)
+    driver.worker.on_peer_down(ev.PeerDown(1, "stopping"), NOW)
+    driver.worker.on_ticked(ev.Ticked(), NOW + 30.0)
+    driver.progress(ended={key: Outcome.OK}, now=NOW + 30.0)
+    assert not driver.worker.has_stopped
+    driver.worker.on_ticked(ev.Ticked(), NOW + 30.0 + STOP_ACK_TIMEOUT_S)
+    assert driver.worker.has_stopped
+
+
 def test_machine_shutdown_aborts_uploads_but_waits_for_calls() -> None:
     driver = WorkerDriver(msg.Offer(2, {"cpus": to_milli_units(2)}, {}, ("command", "http")))
     command, call = driver.keys(2)
