@@ -1,6 +1,7 @@
 """Restarts, upgrades and reboots under a load of long PHP jobs repeat no job, fail no job and cause no client error.
 
 lab1 and lab2 have a scheduler and a worker, and lab3 has only a worker. Run with `-s` for the figures.
+An upgrade starts five daemons at once, and the PHP client retries for 15 s, so the host must not be overloaded.
 """
 
 import json
@@ -26,7 +27,6 @@ from tests.install.deploy.lab import (
 from tests.install.deploy.php_load import MACHINES, PhpLoad
 from tests.support.machine import debian_root
 from tests.support.package import PROGRAM, ROOT, package_skip_reason, patch_version, run_on_host
-from tests.support.package_index import write_files
 
 pytestmark = [pytest.mark.skipif(bool(package_skip_reason()), reason=package_skip_reason()), pytest.mark.timeout(1800)]
 
@@ -34,8 +34,6 @@ NODE_COUNT = 5
 RELEASE_0_12 = "5c4617c3"
 ADD_MACHINES = "taskd node add lab2 --role scheduler,worker && taskd node add lab3"
 NEWER = f"9{VERSION[1:]}"
-# Five daemons start at once on the host's few cores, next to other tests. That must not use up the client's retries.
-HIGH_PRIORITY = {f"{unit}.service.d/priority.conf": "[Service]\nNice=-15\n" for unit in ("taskd@", "taskd-tasks")}
 # Makes the service like a distribution's php-fpm, which does not deregister: see docs/how-to/http-services.md.
 WITHOUT_DEREGISTRATION = """cd /etc/systemd/system &&
     sed -i '/^After=/d; /^Wants=/d; /^ExecStop=/d; /^ExecStartPost=/d' shop-tasks.service &&
@@ -50,8 +48,6 @@ def lab(tmp_path: Path) -> Iterator[Lab]:
     if isinstance(root, str):
         pytest.skip(root)
     with booted_lab([root] * len(MACHINES), tmp_path) as booted:
-        for number in MACHINES:
-            write_files(tmp_path / f"lab{number}/root/etc/systemd/system", HIGH_PRIORITY)
         yield booted
 
 
@@ -80,7 +76,11 @@ def test_node_upgrade_from_previous_release_and_restart_of_units(lab: Lab) -> No
     (lab.shared / "0.12").mkdir()
     subprocess.run(["tar", "-x", "-C", lab.shared / "0.12"], input=archive.stdout, check=True)
     lab.install_tool("previous", "rm -r ./* && cp -rL /mnt/0.12/taskd/. .")
-    lab.anna(f"{SERVICE} && {ADD_MACHINES}")
+    lab.anna(SERVICE)
+    for number in MACHINES[1:]:  # Saves compiling the program on each machine.
+        source, target = (lab.directory / f"lab{it}/root/usr/local/lib" for it in (1, number))
+        run_on_host("cp", "--archive", source / "taskd", target)
+    lab.anna(ADD_MACHINES)
     assert nodes(lab, "version") == {"0.12.0"}
     commands = start_long_commands(lab, ["lab2"])
     load = PhpLoad(lab)
