@@ -1733,7 +1733,7 @@ def cancels_the_steps_behind_a_skipped_one(patch: Patch) -> None:
     """Only the direct dependent of a successful task counts as skipped."""
     on_unmet = TaskLifecycle.on_dependency_unmet
 
-    def buggy(lifecycle: TaskLifecycle, task: Task, *arguments: Any, is_skipped: bool, **options: bool) -> None:
+    def buggy(lifecycle: TaskLifecycle, task: Task, *arguments: Any, is_skipped: bool, **options: Any) -> None:
         is_fallback = not all(condition.allows_success for condition in task.spec.after)
         on_unmet(lifecycle, task, *arguments, is_skipped=is_skipped and is_fallback, **options)
 

@@ -97,7 +97,7 @@ def _wait_s(task_type: str, grace_s: float) -> float:
 def _active_tasks(local_machine: ManagedMachine, *scope: str) -> list[dict[str, Any]]:
     """Return the tasks other than commands that are on a worker, including those in sweeps."""
     output = local_machine.taskd("list", "--owner=all", "--all", "--json", *_ACTIVE_STATES, *scope)
-    tasks = []
+    tasks: list[dict[str, Any]] = []
     for task in map(json.loads, output.split("\n")[:-1]):  # `splitlines` would also split at U+2028 in an error.
         if task["type"] == "command":
             continue
