@@ -39,7 +39,8 @@ def begin_stop(worker: Daemon, number: int) -> None:
 
 
 def outcomes(daemon: Daemon, task: str) -> list[Any]:
-    return [attempt["outcome"] for attempt in daemon.ok("GET", f"/v1/tasks/{task}")["attempts"]]
+    """Return the outcomes of the attempts that started. A worker that has just started may requeue others."""
+    return [it["outcome"] for it in daemon.ok("GET", f"/v1/tasks/{task}")["attempts"] if it["started"]]
 
 
 @SIGNALS
