@@ -41,6 +41,7 @@ OPTIONS_OF_OTHER_PROGRAMS = {
     *("--pid", "--nofile", "--nproc", "--append", "--groups", "--gpu-reset"),  # prlimit, usermod and nvidia-smi
     *("--fast", "--foreground", "--login", "--upgradable"),  # programs in examples
     *("--countdown", "--eta", "--mail"),  # other schedulers
+    *("--no-block", "--property", "--value"),  # systemctl
 }
 
 

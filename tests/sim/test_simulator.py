@@ -55,7 +55,7 @@ def generated_fields() -> set[str]:
     """Return the spec fields that have a non-default value in some task that a leader wrote."""
     default = TaskSpec("")
     found = set()
-    for seed in (4, 13, 26, 40, 54):  # These have arrays, services, jobs, users and resources.
+    for seed in (4, 6, 26, 40, 54):  # These have arrays, services, jobs, users and resources.
         sim = draw_simulation(seed)
         sim.engine.run_until(sim.heals_at)
         commits = [commit for term_history in sim.checker.terms.values() for commit in term_history.commits.values()]

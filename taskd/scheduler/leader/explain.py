@@ -627,9 +627,11 @@ def _fair_share_text(scheduler: Scheduler, scheduling_class: SchedulingClass, ca
         return ""
     shares = ", ".join(f"{owner} {share:.0%}" for share, owner in smaller_shares)
     owner = scheduling_class.owner
-    turn, whole = ("free slot", "the cluster") if pool is None else ("call", f"the service {pool.name!r}")
+    if pool is not None:
+        return f"users take turns at the service {pool.name!r}: {owner} has {owner_share:.0%} of it, {shares}"
     return (
-        f"the next {turn} goes to the user with the smallest share: {owner} has {owner_share:.0%} of {whole}, {shares}"
+        f"the next free slot goes to the user with the smallest share: {owner} has {owner_share:.0%} of the cluster, "
+        f"{shares}"
     )
 
 

@@ -364,7 +364,10 @@ class KnownWorker:
         """Return the last assigned task that `task` would wait behind: one with the same service, or in the slots."""
         if (service := self.calls.limited.get(task.spec.type)) is not None:
             return next(reversed(service.calls.values()), None)
-        return next((it for it in reversed(self.assigned.values()) if it.spec.type not in self.calls.limited), None)
+        for other in reversed(self.assigned.values()):
+            if other.spec.type not in self.calls.limited:
+                return other
+        return None
 
     @property
     def memory_bytes(self) -> int:
