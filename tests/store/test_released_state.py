@@ -72,7 +72,8 @@ def upgraded(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
         archive.extractall(directory, filter="tar")
     expected = json.loads((directory / "expected.json").read_text())
     (directory / "clock").write_text(f"{expected['stopped_utc'] + DOWNTIME_S - time.time():+.0f}")
-    env = faketime_env(directory / "clock")
+    # With shifted modification times, Python would recompile every module.
+    env = faketime_env(directory / "clock") | {"NO_FAKE_STAT": "1"}
     with ExitStack() as stack:
         if kind == "postgres":
             if find_postgres_bin() is None:
