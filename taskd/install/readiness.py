@@ -172,7 +172,7 @@ class Readiness:
             return ReadinessProblem("the worker has not joined the leader", f"{self.taskd} status", is_transient=True)
         if worker.unavailable_reason:
             command = "resume" if worker.unavailable_code == "pause" else "status"
-            is_transient = worker.unavailable_code in ("fault", "disk", "restart")
+            is_transient = worker.unavailable_code in ("fault", "disk", "restart", "stop")
             return ReadinessProblem(
                 f"the worker is not accepting tasks ({worker.unavailable_reason})",
                 f"{self.taskd} {command}",

@@ -305,7 +305,7 @@ class ServiceInfo(MessageValue, frozen=True):
 
 
 # The machine-readable form of `Offer.unavailable_reason`. With "disk", the worker still accepts `taskd exec` tasks.
-UnavailableCode = Literal["", "pause", "fault", "disk", "hours", "restart"]
+UnavailableCode = Literal["", "pause", "fault", "disk", "hours", "restart", "stop"]
 
 
 class Offer(MessageValue, frozen=True):

@@ -110,7 +110,7 @@ class NodeView(ResponseBody, frozen=True):
     fingerprint: str = ""  # identifies the newest cluster key that the node reports; empty if it is not connected
     files_port: int = 0  # the TCP port on which a scheduler serves task files
     unavailable_reason: str = ""  # why the node is not accepting tasks, such as "paused by alice until 17:30"
-    unavailable_code: str = ""  # the machine-readable reason: pause, fault, disk, hours or restart
+    unavailable_code: str = ""  # the machine-readable reason: pause, fault, disk, hours, restart or stop
     usage: UsageView | None = None
     tasks: list[NodeTask] = msgspec.field(default_factory=list)
 

@@ -115,6 +115,19 @@ def test_calls_of_a_withdrawn_service_still_take_no_slot() -> None:
     assert running(simulation) == {"export": 8, "command": 2}
 
 
+def test_stopping_worker_is_named_as_the_reason_until_it_is_gone() -> None:
+    simulation = cluster(MAIL)
+    (open_call,) = simulation.submit(1, "mail")
+    simulation.post(11, ev.StopRequested(10.0, call_wait_s=600.0))
+    simulation.run(1.0)
+    (waiting,) = simulation.submit(1, "mail")
+    task = simulation.scheduler.task_cache.tasks[waiting]
+    assert explain(simulation.scheduler, task).text == "node11 is stopping"
+    simulation.exit_task(open_call)
+    simulation.cut(1, 11, is_orderly=True)
+    assert explain(simulation.scheduler, task).fits[0].ever is None
+
+
 def test_worker_has_at_most_2000_open_calls() -> None:
     simulation = cluster(replace(EXPORT, max_concurrent=1500), replace(MAIL, max_concurrent=1500, abandoned_calls=1))
     simulation.submit(1500, "export")

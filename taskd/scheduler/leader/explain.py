@@ -671,7 +671,7 @@ def _capacity_fit(worker: KnownWorker, scheduling_class: SchedulingClass, no_fil
     elif (service := worker.saturated_service(scheduling_class.type)) is not None:
         reason = f"has its service {service.name!r} at capacity (max_concurrent is {service.max_concurrent})"
         if service.abandoned_calls:
-            reason += f", including {service.abandoned_calls} cancelled or timed out without a response"
+            reason += f", including {service.abandoned_calls} cancelled or timed out, awaited for up to ten minutes"
     elif worker.is_at_attempt_limit:
         reason = f"already holds {ATTEMPTS_MAX:,} tasks and calls, the maximum for one worker"
     elif not worker.free_capacity(scheduling_class.type) and not worker.could_start(scheduling_class):

@@ -132,6 +132,8 @@ class KnownWorker:
         self.pending_results = set()
         self.usage = None
         self._policy.totals = {}
+        if self.offer.unavailable_code == "stop":  # What it can run when it returns is unknown.
+            self.set_offer(replace(EMPTY_OFFER, excused_until_utc=self.excused_until_utc))
 
     def drain(self, reason: str | None) -> None:
         """Stop assigning new tasks to the worker, or resume it if `reason` is None."""

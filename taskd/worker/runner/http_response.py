@@ -118,8 +118,12 @@ async def read_service_success(call_text: str, response: aiohttp.ClientResponse,
     with contextlib.suppress(zlib.error):
         body = _decompress(body, response)
     excerpt = "" if result in (_BINARY, _COMPRESSED) else _excerpt(body, response)
-    message = f"{call_text}: the {response.status} response is not a success, because {result.reason}. {result.fix}"
-    return invalid_response(f"{message}. The body begins: {excerpt}" if excerpt else message)
+    # The excerpt comes first, because lists show only the start of an error, and it usually names the cause.
+    received = f"{call_text}: {response.status} {response.reason or ''}".rstrip() + (f": {excerpt}" if excerpt else "")
+    return invalid_response(
+        f"{received}\nThat is not a success, because {result.reason}. It is not retried, as the work may be done. "
+        f"{result.fix}"
+    )
 
 
 async def read_url_success(call: HttpCall, response: aiohttp.ClientResponse, protocol: CallProtocol) -> CallResult:

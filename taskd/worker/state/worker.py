@@ -262,8 +262,15 @@ class Worker:
         """The offer to advertise to the leader. It has no slots while the worker restarts or stops."""
         if self._keeps_tasks:
             return replace(self.offer, slots=0, unavailable_reason="restarting", unavailable_code="restart")
-        if self.is_stopping:
-            return replace(EMPTY_OFFER, unavailable_reason="stopping", excused_until_utc=self.offer.excused_until_utc)
+        if self.is_stopping:  # Its services and handlers stay listed while their last calls finish.
+            return replace(
+                EMPTY_OFFER,
+                handlers=self.offer.handlers,
+                services=self.offer.services,
+                unavailable_reason="stopping",
+                unavailable_code="stop",
+                excused_until_utc=self.offer.excused_until_utc,
+            )
         return self.offer
 
     def _is_from_leader(self, sender: int, term: msg.Term) -> bool:

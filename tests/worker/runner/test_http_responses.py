@@ -110,8 +110,8 @@ async def test_success_does_not_depend_on_how_response_is_split(response: bytes)
 
 # The response, words in a service's error, and words in the warning of an `http` task.
 DOUBTFUL = {
-    "202": (sized(b'{"job": 7}', JSON, 202), 'once the work is done. The body begins: {"job": 7}', "202 Accepted"),
-    "die": (unsized(b"cannot connect", HTML), "The body begins: cannot connect", ""),
+    "202": (sized(b'{"job": 7}', JSON, 202), ': {"job": 7}\nThat is not a success', "202 Accepted"),
+    "die": (unsized(b"cannot connect", HTML), ": cannot connect\nThat is not a success", ""),
     "html": (sized(b"<b>Fatal error</b>", HTML), "not valid JSON", ""),
     "text without a content type": (sized(b"done"), "not valid JSON", ""),
     "text with an invalid content type": (sized(b"done", b"Content-Type: text\r\n"), "not valid JSON", ""),

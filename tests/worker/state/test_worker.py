@@ -634,7 +634,10 @@ def test_stop_overrides_restart_in_progress(driver: WorkerDriver) -> None:
 
 def test_idle_worker_stops_immediately(driver: WorkerDriver) -> None:
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
-    assert driver.settle() == [fx.Send(1, msg.Offering(replace(EMPTY_OFFER, unavailable_reason="stopping")))]
+    stopping = replace(
+        EMPTY_OFFER, handlers=driver.worker.offer.handlers, unavailable_reason="stopping", unavailable_code="stop"
+    )
+    assert driver.settle() == [fx.Send(1, msg.Offering(stopping))]
     assert driver.worker.has_stopped
     driver.worker.on_stop_requested(ev.StopRequested(5.0), NOW)
     assert driver.settle() == []
