@@ -130,7 +130,8 @@ def test_tasks_that_failed_with_same_error_are_retried_with_one_button(visit: Vi
 def test_second_tab_reports_that_retry_has_already_succeeded(visit: Visit, lab: Replicas, tmp_path: Path) -> None:
     ledger = tmp_path / "runs"
     failed = lab.head.ok("POST", "/v1/tasks?wait=30", {"shell": f"echo >>{ledger}; [ $(wc -l <{ledger}) -gt 1 ]"})
-    page = visit(f"/task/{failed['ids'][0]}").page
+    visitor = visit(f"/task/{failed['ids'][0]}")
+    page = visitor.page
     page.get_by_role("button", name="retry").click()
     (retry,) = lab.head.ok("POST", "/v1/tasks/retry", {"ids": failed["ids"]})["ids"]
     assert lab.head.ok("POST", "/v1/tasks/wait", {"ids": [retry], "timeout": 30})["results"][0]["state"] == "succeeded"
@@ -139,6 +140,7 @@ def test_second_tab_reports_that_retry_has_already_succeeded(visit: Visit, lab: 
     assert page.get_by_role("dialog").get_by_role("link", name=retry[-8:]).get_attribute("href") == f"#/task/{retry}"
     assert page.get_by_role("status").filter(has_text="1 task not retried").count() == 1
     assert ledger.read_text() == "\n\n"
+    visitor.errors.clear()  # The browser logs the 409.
 
 
 def test_retry_dialog_lists_dependent_tasks_that_were_not_retried(visit: Visit, lab: Replicas) -> None:
