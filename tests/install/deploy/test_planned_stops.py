@@ -103,7 +103,8 @@ def test_node_upgrade_from_previous_release_and_restart_of_units(lab: Lab) -> No
 
 
 def test_node_upgrade_interrupts_overdue_calls_and_resumes_after_being_killed(lab: Lab) -> None:
-    lab.anna(f"sudo {share_executable(lab, VERSION)} install --role scheduler,worker --now")
+    lab.install_tool("first")
+    lab.anna(SERVICE)
     lab[1].run("""systemd-run python3 -c 'import socket, time; s = socket.create_server(("127.0.0.1", 9000))
 time.sleep(3600)'""")
     lab[1].until("grep -q :2328 /proc/net/tcp")  # Port 9000.
@@ -111,9 +112,8 @@ time.sleep(3600)'""")
     lab.anna_until(f"""taskd show {call} --json | grep -q '"state": "running"'""")
 
     lab.install_tool("next", """sed -i 's/^VERSION = .*/VERSION = "99.0"/' version.py""")
-    lab.anna(
-        "taskd node upgrade > log 2>&1 & until grep -q 'open calls: 1 on lab1' log; do sleep 0.2; done; kill -9 $!"
-    )
+    until_waiting = "until grep -q 'open calls: 1 on lab1' log; do kill -0 $! || { cat log; exit 1; }; sleep 0.2; done"
+    lab.anna(f"taskd node upgrade > log 2>&1 & {until_waiting}; kill -9 $!")
     assert nodes(lab, "drain_reason") == {"", "taskd node upgrade is in progress"}
 
     lab.anna("sed -i 's/^STOP_CALL_WAIT_S = .*/STOP_CALL_WAIT_S = 0.0/' $(find tools/next -path '*/formats/limits.py')")
