@@ -125,7 +125,8 @@ class CallConnector(aiohttp.TCPConnector):
 
     def __init__(self) -> None:
         super().__init__(limit=0, force_close=True, socket_factory=_socket_with_keepalive)
-        self._factory = partial[ResponseHandler](CallProtocol, loop=self._loop)  # There is no public option for this.
+        # There is no public option for this.
+        self._factory = partial(CallProtocol, loop=self._loop)  # type: ignore[assignment] # `partial` is invariant
 
     async def connect(self, *args: Any, **kwargs: Any) -> Connection:
         current = _current_connection.get()
