@@ -30,7 +30,7 @@ class Greeter(http.server.BaseHTTPRequestHandler):
         self.send_response(200)
         self.end_headers()
         self.wfile.write(json.dumps(f"Hello, {params['name']}").encode())
-http.server.HTTPServer(("127.0.0.1", 8765), Greeter).serve_forever()
+http.server.HTTPServer(("127.0.0.1", 8764), Greeter).serve_forever()
 """
 SKIP_REASON = package_skip_reason()
 pytestmark = [pytest.mark.skipif(bool(SKIP_REASON), reason=SKIP_REASON), pytest.mark.timeout(1200)]
