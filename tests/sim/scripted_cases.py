@@ -1518,11 +1518,11 @@ def counts_seconds_twice(sim: Simulation) -> None:
     cut(sim, s2, sim.hosts[2])
     wait_for_leader(sim, s2)
     s1.kill()  # Its next term is the highest, and it updates its counter a few seconds after the other leader.
-    wait(sim, 20.0)
+    wait(sim, 15.0)
     s1.start()
     wait_for_leader(sim, s1)
     sim.clocks.leap(s1, YEAR_S)
-    wait(sim, 42.0)
+    wait(sim, 47.0)
     heal(sim, s1, s2)
     wait(sim, 600.0)
 
