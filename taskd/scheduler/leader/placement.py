@@ -229,8 +229,10 @@ class _Round:
     def _mark_stuck(self, item: _RoundItem, limit: float) -> None:
         """Mark a class queue as stuck, and limit prefetching to the slots and services that it waits for."""
         self._queue.mark_stuck(item.class_queue, limit)
+        if limit <= 0:
+            return
         scheduling_class = item.class_queue.scheduling_class
-        for worker in item.group.with_limited_services if limit > 0 else ():
+        for worker in item.group.with_limited_services:
             service = worker.calls.limited.get(scheduling_class.type)
             if service is not None and limit < service.prefetch_load_max and worker.could_run(scheduling_class):
                 service.prefetch_load_max = limit

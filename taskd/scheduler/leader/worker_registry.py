@@ -623,7 +623,10 @@ class KnownWorker:
         assert scheduling_class is not None
         self._exclusive_count += sign * scheduling_class.is_exclusive
         if (service := self.calls.limited.get(scheduling_class.type)) is not None:
-            (self.calls.add if sign > 0 else self.calls.remove)(service, task)
+            if sign > 0:
+                self.calls.add(service, task)
+            else:
+                self.calls.remove(service, task)
         elif self.slot_parts and (parts := self.slot_parts_for(scheduling_class)):
             slots_before = slots_for_parts(self._concurrent_parts)
             self._concurrent_calls += sign
