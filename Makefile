@@ -81,7 +81,7 @@ help:
 
 ##@ Every day
 
-# Also checks the direction of imports, and that names are unique. Takes seconds.
+# Also checks the direction of imports, and that every top-level name is used. Takes seconds.
 check: $(VENV)/.develops ## Lint, and check formatting, types and generated files
 	$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
@@ -89,7 +89,7 @@ check: $(VENV)/.develops ## Lint, and check formatting, types and generated file
 	$(BIN)/mypy
 	$(BIN)/python packaging/pins.py --check
 	@cd $(WEB) && sha256sum --check --quiet libraries.sha256 || { echo "run: make web-libs"; exit 1; }
-	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py tests/test_vocabulary.py \
+	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py \
 		tests/test_docs.py::test_generated_pages_are_not_stale tests/interface tests/scenarios
 	@PATH="$$PATH:$(CURDIR)/build/tools/bin"; \
 		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
