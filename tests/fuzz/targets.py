@@ -171,7 +171,7 @@ def fuzz_cluster(random: Random, counters: FuzzCounters, messages: int, *, with_
         assert cluster.scheduler.is_leader
     cluster.disconnect_malicious()
     cluster.run(120.0)
-    assert any(cluster.hosts[node_id].node.scheduler.is_leader for node_id in (1, 2)), "no scheduler leads afterwards"  # type: ignore[union-attr]
+    assert any(cluster.hosts[node_id].node.scheduler.is_leader for node_id in (1, 2)), "no scheduler leads afterwards"
 
 
 def _next_valid_messages(mutator: Mutator, roles: tuple[msg.Role, ...], counters: FuzzCounters) -> list[msg.Message]:

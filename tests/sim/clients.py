@@ -100,7 +100,7 @@ class Relay:
         self._waiting[request] = None
         self._call_later(LEADER_WAIT_S, self._reject, request)
 
-    def _call_later(self, delay_s: float, action, request: ClientRequest) -> None:  # type: ignore[no-untyped-def]
+    def _call_later(self, delay_s: float, action, request: ClientRequest) -> None:
         self.sim.engine.after(delay_s, self.host.deliver_to_boot, self.host.boot, action, request)
 
     def _reject(self, request: ClientRequest) -> None:

@@ -231,7 +231,7 @@ class Host:
                     self.sim.partitions.on_stop_decided(self, key)
             send(node_id, message)
 
-        outbox.send = observed  # type: ignore[method-assign]
+        outbox.send = observed
 
     def standing(self) -> LeadershipStatus:
         """What the daemon reports to a node of another version."""

@@ -158,7 +158,7 @@ class Placement:
         self.run_until(lambda: sim.engine.now > warm_at, START_S, keep_full)
         for _ in range(2):
             (task_id,) = self.submit(large, [Plan((0.01 if is_short else 1.2,))])
-            if not self.run_until(lambda id=task_id: id in sim.checker.announced, START_S, keep_full):  # type: ignore[misc]
+            if not self.run_until(lambda id=task_id: id in sim.checker.announced, START_S, keep_full):
                 raise Violation("24", f"{short(task_id)} fits a worker, but small tasks starve it for {START_S:.0f} s")
 
     def run_notify_scenario(self) -> None:

@@ -1426,7 +1426,7 @@ def lets_the_older_version_go_first(sim: Simulation) -> None:
 def trusts_worker_that_claims_to_lead(sim: Simulation) -> None:
     """The leader dies while a worker of a newer version claims that it leads."""
     s1, s2, impostor, _ = _old_cluster(sim)
-    impostor.standing = lambda: LeadershipStatus(is_leader=True, may_lead=True)  # type: ignore[method-assign]
+    impostor.standing = lambda: LeadershipStatus(is_leader=True, may_lead=True)
     _upgrade(sim, impostor)
     wait(sim, 2.0)
     s1.kill()

@@ -247,7 +247,7 @@ class SweepRules:
             self._check_window(host, prefix, new, find)
 
     def _check_window(self, host: Host, prefix: bytes, new: list[TaskRow], find: Find) -> None:
-        array_id = spec_of(new[0].spec).array_task.array  # type: ignore[union-attr]
+        array_id = spec_of(new[0].spec).array_task.array
         array = find(array_id)
         if array is None:
             raise Violation("14", f"{host.name} writes {short(new[0].id)} without its array")
