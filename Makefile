@@ -21,6 +21,8 @@ GATE = $(PYTHON) tests/suites.py $(if $(STRICT),--strict) $(if $(WEEKLY),--weekl
 BIN := $(VENV)/bin
 MARKDOWN := $(wildcard *.md examples/*.md examples/*/*.md) docs clients/php/README.md
 WEB := packaging/web
+# .ci/setup installs Node.js there if the system's is too old.
+USE_NODE := export PATH="$(CURDIR)/build/node/bin:$$PATH"
 PIP_INSTALL := -m pip install --disable-pip-version-check --quiet --constraint constraints.txt
 # Copies, not hard links: a test that changes an installed file or its owner must not change uv's cache.
 INSTALL := $(BIN)/uv pip install --quiet --system-certs --python $(BIN)/python --link-mode copy --compile-bytecode \
@@ -82,11 +84,14 @@ help:
 ##@ Every day
 
 # Also checks the direction of imports, and that every top-level name is used. Takes seconds.
-check: $(VENV)/.develops ## Lint, and check formatting, types and generated files
+check: $(VENV)/.develops $(WEB)/node_modules ## Lint, and check formatting, types and generated files
 	$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
 	@$(BIN)/mdformat --check $(MARKDOWN) || { echo "run: make format"; exit 1; }
 	$(BIN)/mypy
+	@$(USE_NODE); \
+		if command -v npm >/dev/null; then $(WEB)/node_modules/.bin/eslint --config $(WEB)/eslint.config.mjs --max-warnings 0 .; \
+		else echo "npm is not installed: ESLint skipped"; [ -z "$(STRICT)" ]; fi
 	$(BIN)/python packaging/pins.py --check
 	@cd $(WEB) && sha256sum --check --quiet libraries.sha256 || { echo "run: make web-libs"; exit 1; }
 	$(BIN)/pytest tests/test_layers.py tests/test_messages.py tests/test_names.py \
@@ -297,9 +302,9 @@ $(VENV)/.others: $(VENV)/.pinned | $(VENV)/.develops
 	@$(INSTALL) --editable '.[others]'
 	@touch $(VENV)/.runs $(VENV)/.develops $@
 
-# Without npm, axe-core is not installed, and the tests that need it are skipped.
+# Without npm, ESLint and axe-core are not installed, and the checks that need them are skipped.
 $(WEB)/node_modules: $(WEB)/package-lock.json
-	@if command -v npm >/dev/null; then cd $(WEB) && npm ci --no-audit --no-fund --silent && touch node_modules; fi
+	@$(USE_NODE); if command -v npm >/dev/null; then cd $(WEB) && npm ci --no-audit --no-fund --silent && touch node_modules; fi
 
 $(VENV)/.benches: $(VENV)/.pinned | $(VENV)/.develops
 	@echo "installing the plotting libraries into $(VENV)"
