@@ -21,12 +21,17 @@ def main() -> int:
     parser.add_argument("--mutant", default="", help="run with this deliberate bug; see mutants.py")
     parser.add_argument("--script", default="", help="run this scripted case; see scripted_cases.py")
     parser.add_argument("--mutation-score", action="store_true", help="print the table of all mutants")
+    parser.add_argument("--record-seeds", action="store_true", help="update the seed that detects each mutant")
     parser.add_argument("--digest", action="store_true", help="print a hash of the whole trace")
     arguments = parser.parse_args()
     if arguments.mutation_score:
         from tests.sim.mutation_score import print_table
 
         return print_table(arguments.seeds if arguments.seeds > 1 else 5000, arguments.jobs)
+    if arguments.record_seeds:
+        from tests.sim.mutant_seeds import record_seeds
+
+        return record_seeds()
     if arguments.script:
         return _run_script(arguments)
     print(f"{arguments.seeds} seeds, starting at {arguments.seed}", flush=True)

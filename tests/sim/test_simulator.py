@@ -3,14 +3,16 @@
 import os
 import subprocess
 import sys
+import warnings
 from functools import cache
+from types import SimpleNamespace
 
 import pytest
 
 from taskd.core.tasks.spec import TaskSpec, decode_spec
 from taskd.protocol import messages as msg
-from tests.sim.mutants import MUTANTS, mutated
-from tests.sim.mutation_score import COMMON_SEEDS, find_detecting_run
+from tests.sim.mutant_seeds import COMMON_MUTANTS, COMMON_SEEDS, FIRST_SEED, find_detecting_run, recorded_seeds
+from tests.sim.mutants import mutated
 from tests.sim.run import draw_simulation, run
 from tests.sim.scripted_cases import SCRIPTED_CASES, run_script
 from tests.sim.send_crashes import DRAINED, FIRST, SECOND, SENT, run_send_crash
@@ -83,13 +85,28 @@ def test_run_is_deterministic_regardless_of_hash_seed(seed: int) -> None:
     assert len(digests.pop().split()[-1]) >= 32
 
 
-@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in SCRIPTED_CASES])
+@pytest.mark.parametrize("name", COMMON_MUTANTS)
 @pytest.mark.sampled
-@pytest.mark.timeout(600)  # The rarest mutant needs 74 seeds, which take about a minute of CPU time.
+@pytest.mark.timeout(600)  # If the recorded seed is stale, the search can take minutes.
+@pytest.mark.filterwarnings("always:stale seed")
 def test_each_mutant_is_detected(name: str) -> None:
-    result = find_detecting_run(name)
+    seed = recorded_seeds().get(name)
+    result = find_detecting_run(name, seed)
     assert result is not None, f"not detected in {COMMON_SEEDS} seeds: add a case to scripted_cases.py"
     assert result.invariant != "core", f"the mutant no longer matches the core: {result.text}"
+    if result.seed != seed:
+        warnings.warn(f"stale seed for {name}; run: python -m tests.sim --record-seeds", stacklevel=1)
+
+
+@pytest.mark.parametrize(
+    ("recorded_invariant", "expected_seed"), [("1", 7), ("", FIRST_SEED + 1), ("core", FIRST_SEED + 1)]
+)
+def test_search_runs_only_if_recorded_seed_violates_no_invariant(monkeypatch, recorded_invariant, expected_seed):
+    invariants = {7: recorded_invariant, FIRST_SEED: "", FIRST_SEED + 1: "1"}
+    monkeypatch.setattr(
+        "tests.sim.mutant_seeds.run", lambda seed: SimpleNamespace(seed=seed, invariant=invariants[seed])
+    )
+    assert find_detecting_run(COMMON_MUTANTS[0], 7).seed == expected_seed
 
 
 @pytest.mark.parametrize("name", SCRIPTED_CASES)
