@@ -47,6 +47,7 @@ NEEDS_release := $(VENV)/.applications $(VENV)/.benches
 NEEDS_real := executables
 
 # What `make test-all` runs. Each suite builds what it needs, because hosted CI runs them on separate machines.
+# A suite depends on every file, unless tests/suite_inputs.py lists its entry points.
 ALL_SUITES = check docs executables test demo sim fuzz test-slow test-php test-postgres test-applications test-web \
 	test-faults test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
 SUITES ?= $(ALL_SUITES)
@@ -138,7 +139,7 @@ clean: ## Remove build output, caches and the virtual environment
 test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
-# Continues after a failure, and skips the suites that have already passed on this commit.
+# Continues after a failure, and skips the suites that have already passed with the same inputs.
 test-all: ## The release gate: every suite, or those in SUITES="…" (160 min)
 	@$(GATE) $(SUITES)
 
@@ -152,9 +153,9 @@ list-suites:
 coverage: $(VENV)/.develops ## Run test-all, and list untested lines
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
-# Includes projects and the installed service.
+# Includes projects and the installed service. `make check` runs test_layers.py, which reads every test file.
 test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (45 min)
-	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' tests $(ARGS)
+	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' --ignore tests/test_layers.py tests $(ARGS)
 
 # Runs the package's own tests, and then the guide and the example behind nginx and php-fpm.
 test-php: $(VENV)/.develops ## The PHP package (1 min; PHP, Composer, PHPUnit, nginx)

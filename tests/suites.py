@@ -1,7 +1,7 @@
 """The release gate, `make test-all`: runs make targets sequentially, and reports every failure.
 
-Each result is recorded in build/suites/COMMIT as soon as it is known. A later run on the same commit skips the suites
-that have passed, so an interrupted run resumes. Results for a work tree with uncommitted changes are never reused.
+Each result is recorded in build/suites/SUITE/HASH as soon as it is known, under the hash of the suite's input files. A
+later run skips the suites that have passed with the same inputs and options, so an interrupted run resumes.
 
 This file needs only the standard library, because it runs before the virtual environment exists.
 """
@@ -20,6 +20,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from suite_inputs import inputs_digest
+
 RESULTS = Path("build/suites")
 SUITE_TIMEOUT = "2h"  # A hanging suite must not block the others.
 INTERRUPTED = 130
@@ -37,13 +39,23 @@ class SuiteResult(NamedTuple):
     failed_tests: list[str]
     log: str
     options: dict[str, str]
+    python: str
+
+
+class SuiteReport(NamedTuple):
+    """The result that counts for a suite, and all its results with the same input files, oldest first."""
+
+    result: SuiteResult
+    is_reused: bool
+    history: list[SuiteResult]
+    digest: str | None
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--strict", action="store_true", help="require a clean work tree, and fail instead of skipping")
     parser.add_argument("--weekly", action="store_true", help="run exhaustive matrices instead of their samples")
-    parser.add_argument("--fresh", action="store_true", help="also run the suites that have passed on this commit")
+    parser.add_argument("--fresh", action="store_true", help="also run the suites whose results could be reused")
     parser.add_argument("suites", nargs="+")
     arguments = parser.parse_args()
     for number in (signal.SIGINT, signal.SIGTERM):
@@ -54,20 +66,22 @@ def main() -> int:
         sys.exit("the strict gate needs a git checkout without uncommitted changes; see `git status`")
     if arguments.strict and (narrowing := [name for name in NARROWING_VARIABLES if os.environ.get(name)]):
         sys.exit(f"the strict gate runs whole suites; unset {', '.join(narrowing)}")
-    directory = RESULTS / (commit or time.strftime("uncommitted-%Y%m%d-%H%M%S"))
-    directory.mkdir(parents=True, exist_ok=True)
+    RESULTS.mkdir(parents=True, exist_ok=True)
     options = options_of(arguments)
-    may_resume = commit is not None and not arguments.fresh
 
-    completed: dict[str, list[SuiteResult]] = {}
+    completed: dict[str, SuiteReport] = {}
     try:
         for suite in arguments.suites:
-            completed[suite] = run_and_record(suite, directory, commit, options, may_resume=may_resume)
+            completed[suite] = run_and_record(suite, options, is_fresh=arguments.fresh)
+            if arguments.strict and clean_commit() != commit:
+                sys.exit(f"the checkout changed during {suite}, which the strict gate forbids; see `git status`")
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
-        print_report(arguments.suites, completed, directory)
-    return 0 if all(history[-1].has_passed for history in completed.values()) else 1
+        print_report(arguments.suites, completed)
+    if outdated := [suite for suite, report in completed.items() if inputs_digest(suite) != report.digest]:
+        sys.exit(f"the inputs of {', '.join(outdated)} changed while a later suite ran; run the gate again")
+    return 0 if all(report.result.has_passed for report in completed.values()) else 1
 
 
 def clean_commit() -> str | None:
@@ -90,24 +104,40 @@ def options_of(arguments: argparse.Namespace) -> dict[str, str]:
     }
 
 
-def run_and_record(
-    suite: str, directory: Path, commit: str | None, options: dict[str, str], *, may_resume: bool
-) -> list[SuiteResult]:
-    """Run a suite unless its last result can be reused. Returns all its results on this commit, oldest first."""
-    record = directory / f"{suite}.json"
+def python_version() -> str:
+    """The version of the virtual environment, or else of this interpreter, from which make will create it."""
+    python = Path(os.environ.get("VENV", ".venv"), "bin/python")
+    return subprocess.check_output([python if python.exists() else sys.executable, "-VV"], text=True).strip()
+
+
+def run_and_record(suite: str, options: dict[str, str], *, is_fresh: bool) -> SuiteReport:
+    """Run a suite unless a result can be reused."""
     with suite_lock(suite) as lock_fd:
+        digest = inputs_digest(suite)
+        record = RESULTS / suite / (digest or f"no-checkout-{time.time_ns()}") / "results.json"
+        record.parent.mkdir(parents=True, exist_ok=True)
         history = load(record)
-        if may_resume and history and history[-1].has_passed and history[-1].options == options:
-            print(f"{suite} has already passed on this commit", flush=True)
-            return history
-        log = directory / f"{suite}.{len(history) + 1}.log"
+        if not is_fresh and (result := reusable_result(history, options)):
+            print(f"{suite} has already passed with the same inputs", flush=True)
+            return SuiteReport(result, True, history, digest)
+        log = record.with_name(f"{len(history) + 1}.log")
         # Write ahead, so that the log of an interrupted run is reported instead of overwritten.
-        save(record, [*history, SuiteResult(None, 0.0, "", [], str(log), options)])
+        save(record, [*history, SuiteResult(None, 0.0, "", [], str(log), options, python_version())])
         history.append(run_suite(suite, log, options, lock_fd))
-        if commit is not None and clean_commit() != commit:
-            sys.exit(f"the checkout changed during {suite}, so its result is discarded; see `git status`")
+        if inputs_digest(suite) != digest:
+            sys.exit(f"the inputs of {suite} changed while it ran, so its result is discarded; see `git status`")
         save(record, history)
-    return history
+    return SuiteReport(history[-1], False, history, digest)
+
+
+def reusable_result(history: list[SuiteResult], options: dict[str, str]) -> SuiteResult | None:
+    """The last pass with these options and this Python, unless a run has failed or was interrupted since."""
+    for result in reversed(history):
+        if not result.has_passed:
+            break
+        if (result.options, result.python) == (options, python_version()):
+            return result
+    return None
 
 
 @contextmanager
@@ -158,27 +188,30 @@ def run_suite(suite: str, log: Path, options: dict[str, str], lock_fd: int) -> S
     summary = "; ".join(_PYTEST_COUNTS.findall(output)) or output.rpartition("\n")[2]
     print(f"  ok: {summary}" if has_passed else output, flush=True)
     failed_tests = _PYTEST_FAILURES.findall(output)
-    return SuiteResult(has_passed, time.monotonic() - started_at, summary, failed_tests, str(log), options)
+    duration_s = time.monotonic() - started_at
+    return SuiteResult(has_passed, duration_s, summary, failed_tests, str(log), options, python_version())
 
 
-def print_report(suites: list[str], completed: dict[str, list[SuiteResult]], directory: Path) -> None:
-    print(f"\n{'SUITE':<20}{'RESULT':<8}{'TIME':>8}  SUMMARY")
+def print_report(suites: list[str], completed: dict[str, SuiteReport]) -> None:
+    print(f"\n{'SUITE':<20}{'RESULT':<8}{'TIME':>8}  {'RUN':<8}SUMMARY")
     for suite in suites:
         if suite not in completed:
             print(f"{suite:<20}not run")
             continue
-        result = completed[suite][-1]
+        result = completed[suite].result
         status_text = "ok" if result.has_passed else "FAILED"
-        print(f"{suite:<20}{status_text:<8}{result.duration_s:>6.0f} s  {result.summary}")
-    total_s = sum(history[-1].duration_s for history in completed.values())
-    print(f"{total_s / 60:.0f} minutes in total. The results and logs are in {directory}.")
+        run_text = "reused" if completed[suite].is_reused else "new"
+        print(f"{suite:<20}{status_text:<8}{result.duration_s:>6.0f} s  {run_text:<8}{result.summary}")
+    run_s = sum(report.result.duration_s for report in completed.values() if not report.is_reused)
+    reused_s = sum(report.result.duration_s for report in completed.values() if report.is_reused)
+    print(f"{run_s / 60:.0f} minutes run, {reused_s / 60:.0f} reused. The results and logs are in {RESULTS}.")
 
     # Earlier failures stay in the report, so that running the gate again cannot hide a flaky test.
-    for suite, history in completed.items():
-        for number, result in enumerate(history, 1):
+    for suite, report in completed.items():
+        for number, result in enumerate(report.history, 1):
             if not result.has_passed:
                 status_text = "was interrupted" if result.has_passed is None else "failed"
-                print(f"\n{suite} {status_text} in run {number} of {len(history)}: {result.log}")
+                print(f"\n{suite} {status_text} in run {number} of {len(report.history)}: {result.log}")
                 for line in result.failed_tests:
                     print(f"  {line}")
 
