@@ -33,6 +33,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 
 from taskd.protocol.messages import NodeInfo
 from taskd.transport.connection import format_address
+from taskd.util.system.time_scale import scaled
 
 SERVICE = "_taskd._tcp.local."
 RESCAN_S = 10.0
@@ -198,7 +199,7 @@ class Discovery:
                         "mDNS is not working; only schedulers listed in [network] join will be found",
                         reason=str(error),
                     )
-                await asyncio.sleep(retry_s)
+                await asyncio.sleep(scaled(retry_s))
                 retry_s = min(retry_s * 2, RETRY_S_MAX)
 
     async def _serve(self, in_use: set[_LocalAddress]) -> None:
@@ -250,18 +251,18 @@ class Discovery:
         rescanned_at = queried_at = asyncio.get_running_loop().time()
         query_interval_s = uniform(QUERY_INTERVAL_S_MIN, QUERY_INTERVAL_S_MAX)  # noqa: S311  # not a secret
         while True:
-            await asyncio.sleep(FLOOD_CHECK_S)
+            await asyncio.sleep(scaled(FLOOD_CHECK_S))
             if records.count > RECORDS_PER_S_MAX * FLOOD_CHECK_S or len(zeroconf.cache.names()) > CACHED_NAMES_MAX:
                 raise OSError("the LAN is flooded with mDNS announcements: ignoring them for a while")
             records.count = 0
             if self._fingerprints() != fingerprints:
                 return
             now = asyncio.get_running_loop().time()
-            if now - queried_at >= (query_interval_s if self._has_leader() else LEADERLESS_QUERY_INTERVAL_S):
+            if now - queried_at >= scaled(query_interval_s if self._has_leader() else LEADERLESS_QUERY_INTERVAL_S):
                 queried_at = now
                 query_interval_s = uniform(QUERY_INTERVAL_S_MIN, QUERY_INTERVAL_S_MAX)  # noqa: S311
                 await self._start_queries(zeroconf)
-            if now - rescanned_at >= RESCAN_S:
+            if now - rescanned_at >= scaled(RESCAN_S):
                 rescanned_at = now
                 if _addresses_in_use(self._interfaces) != in_use:
                     self._log("info", "local addresses or interfaces changed")

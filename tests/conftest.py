@@ -8,7 +8,7 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import settings
 
-from taskd.util.system import hangs
+from taskd.util.system import hangs, time_scale
 from tests.support import gate
 from tests.support.cluster import Daemon
 from tests.support.cpu_table import CpuTable
@@ -27,7 +27,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(WorkerSessions())
     Daemon.is_forked = True
     # Most tests transfer no files, and starting the file server costs more than the rest of a forked daemon.
-    os.environ["ALTERED_LAZY_FILE_SERVER"] = "1"
+    os.environ["LAZY_FILE_SERVER"] = "1"
     for variable in ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES"):  # They would hide the fake GPUs from workers.
         os.environ.pop(variable, None)
     gc.set_threshold(20_000)
@@ -45,6 +45,17 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
     remaining_s, _ = signal.getitimer(signal.ITIMER_REAL)
     signal.setitimer(signal.ITIMER_REAL, remaining_s, CLEAN_UP_TIMEOUT_S)
     return result
+
+
+@pytest.fixture
+def scale_time(monkeypatch):
+    """A function that sets this process's time scale (taskd/util/system/time_scale.py)."""
+
+    def set_scale(factor, floor_s=0.0):
+        monkeypatch.setattr(time_scale, "factor", factor)
+        monkeypatch.setattr(time_scale, "floor_s", floor_s)
+
+    return set_scale
 
 
 @pytest.fixture

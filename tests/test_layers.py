@@ -40,7 +40,7 @@ ALLOWED: dict[str, tuple[str, ...]] = {
     "taskd.worker.state": (*PURE_BASE, "taskd.core"),
     "taskd.node": (*PURE_BASE, "taskd.core", "taskd.scheduler", "taskd.worker.state"),
     "taskd.schema": PURE_FORMATS,
-    "taskd.util.ipc": ("taskd.errors",),
+    "taskd.util.ipc": ("taskd.errors", "taskd.util.system.time_scale"),
     "taskd.config": COMMON,
     "taskd.files": COMMON + CORE_DATA,
     "taskd.curves": (*COMMON, "taskd.util.ipc", "taskd.protocol.messages", "taskd.schema"),

@@ -57,15 +57,13 @@ class AddressPersister:
         for node_id, address in saved.schedulers.items():
             self._mesh.address_book.on_reached(node_id, "", address, now)
 
-    async def save_periodically(self) -> None:
-        """Save the other nodes' addresses for use after a restart: periodically, and once more on cancellation."""
-        try:
-            while True:
-                await asyncio.sleep(SAVE_INTERVAL_S)
-                text = self._refresh_and_encode()
-                await asyncio.to_thread(self._save, text)
-        finally:
-            self._save(self._refresh_and_encode())
+    async def run_once(self) -> None:
+        """Save the other nodes' addresses for use after a restart."""
+        await asyncio.to_thread(self._save, self._refresh_and_encode())
+
+    def close(self) -> None:
+        """Save the addresses a last time. Blocking."""
+        self._save(self._refresh_and_encode())
 
     def _refresh_and_encode(self) -> bytes:
         """Mark the connected peers as just seen, so that they do not expire, and return all addresses as JSON."""

@@ -134,19 +134,17 @@ class ArchiveDeletion:
         for path in map(self._access.store.path, names):
             path.unlink(missing_ok=True)
 
-    async def prune_cache_periodically(self) -> None:
-        """Delete cached archives that have been unused for `finished_age_max`, until cancelled.
+    async def prune_cache_once(self) -> None:
+        """Delete cached archives that have been unused for `finished_age_max`.
 
         For worker-only nodes. A task that needs a deleted archive downloads it again.
         """
-        while True:
-            await asyncio.sleep(PURGE_S)
-            archives = self._access.store
-            try:
-                for name in await asyncio.to_thread(archives.expired):
-                    await asyncio.to_thread(archives.purge, name)
-            except OSError as error:
-                log("error", "cannot delete expired task files", reason=str(error))
+        archives = self._access.store
+        try:
+            for name in await asyncio.to_thread(archives.expired):
+                await asyncio.to_thread(archives.purge, name)
+        except OSError as error:
+            log("error", "cannot delete expired task files", reason=str(error))
 
     async def ensure_eviction_running(self) -> None:
         """Start the file server if the store has evictable archives, so that it can evict them when space is low."""

@@ -10,8 +10,9 @@ is the periodic deletion; "clean" is deletion by `taskd clean`.
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
 
 from taskd.api.service import CleanedArchives, CleanRequest, MetadataRows
@@ -34,6 +35,7 @@ from taskd.fileserver.blob_store import (
 from taskd.protocol.messages import TaskRow
 from taskd.scheduler.disk.ages import stored_commits_older_than
 from taskd.store.base import UNFINISHED, Query, Store
+from taskd.util.system.time_scale import scaled
 
 SNAPSHOT_PRUNE_S = 30.0  # Interval between scans for superseded snapshots.
 PURGE_S = 600.0  # Interval between purges.
@@ -65,7 +67,10 @@ class _ArchiveClassification:
 
 
 class ArchiveRetention:
-    """Enforces archive retention on one scheduler. Methods raise OSError, StoreError, Unavailable and Overloaded."""
+    """Enforces archive retention on one scheduler.
+
+    `purge` and `clean` raise OSError, StoreError, Unavailable and Overloaded.
+    """
 
     def __init__(self, files: Files, store: Store, metadata: MetadataRows) -> None:
         self._files = files
@@ -75,38 +80,38 @@ class ArchiveRetention:
         self._reviewed_config = files.server.config
         self._reviewed_at = -inf
         self._unreferenced_since: dict[str, float] = {}  # archives that were unreferenced when last checked
+        self._snapshot_pruner = SnapshotPruner(files.deletion.lock)
+        self._scan_lock = asyncio.Lock()  # Purging and pruning both change the marks of archives.
 
-    async def run(self, is_state_lost: Callable[[], bool]) -> None:
-        """Purge archives and prune snapshots, each at its own interval, until cancelled.
+    async def purge_once(self, is_state_lost: Callable[[], bool]) -> float:
+        """Purge the expired archives, and return the pause until the next purge."""
+        return await self._scan(self.purge, PURGE_S, is_state_lost)
+
+    async def prune_snapshots_once(self, is_state_lost: Callable[[], bool]) -> float:
+        """Mark and delete superseded snapshots, and return the pause until the next pass."""
+        prune = partial(self._snapshot_pruner.prune, self._files.access.store, self._store, self._metadata)
+        return min(await self._scan(prune, SNAPSHOT_PRUNE_S, is_state_lost), PURGE_S)
+
+    def interval_s(self, default_s: float) -> float:
+        """Return the pause between scans, which is less than `default_s` if `finished_age_max` is short."""
+        age_max_s = self._files.server.config.scheduler.finished_age_max or inf
+        return max(INTERVAL_S_MIN, min(default_s, age_max_s / 10))
+
+    async def _scan(
+        self, scan: Callable[[], Awaitable[None]], default_s: float, is_state_lost: Callable[[], bool]
+    ) -> float:
+        """Run one scan, and return the pause until the next, which grows if this one was slow.
 
         Nothing is deleted while the database's state is lost, because the tasks may be recovered.
         """
-        await self._files.deletion.ensure_eviction_running()
-        snapshot_pruner = SnapshotPruner(self._files.deletion.lock)
-        interval_s = self._next_interval_s(SNAPSHOT_PRUNE_S, monotonic())
-        purge_at = monotonic() + self._next_interval_s(PURGE_S, monotonic())
-        while True:
-            await asyncio.sleep(interval_s)
-            if is_state_lost():
-                continue
+        async with self._scan_lock:
+            started_at = monotonic()
             try:
-                if (started_at := monotonic()) >= purge_at:
-                    purge_at = started_at + PURGE_S  # in case the purge fails
-                    await self.purge()
-                    purge_at = monotonic() + self._next_interval_s(PURGE_S, started_at)
-                started_at = monotonic()
-                await snapshot_pruner.prune(self._files.access.store, self._store, self._metadata)
-                interval_s = min(self._next_interval_s(SNAPSHOT_PRUNE_S, started_at), PURGE_S)
+                if not is_state_lost():
+                    await scan()
             except (OSError, StoreError, Unavailable, Overloaded) as error:
                 log("error", "cannot delete expired task files", reason=str(error))
-
-    def _next_interval_s(self, default_s: float, started_at: float) -> float:
-        """Return how long to wait before repeating the retention scan that began at `started_at` and just finished.
-
-        The result is less than `default_s` if `finished_age_max` is short, and more if the scan was slow.
-        """
-        age_max_s = self._files.server.config.scheduler.finished_age_max or inf
-        return max(INTERVAL_S_MIN, min(default_s, age_max_s / 10), (monotonic() - started_at) / DUTY_CYCLE_MAX)
+        return max(self.interval_s(default_s), (monotonic() - started_at) / DUTY_CYCLE_MAX)
 
     async def _make_expiry_check(self) -> Callable[[TaskRow], bool]:
         """Return a predicate that tests whether a task finished more than `finished_age_max` ago.
@@ -168,9 +173,8 @@ class ArchiveRetention:
                     elif name in classification.evictable:
                         if name in expired:
                             await asyncio.to_thread(archives.retire, name, *classification.evictable[name])
-                    elif (
-                        name in classification.deletable
-                        or monotonic() - self._unreferenced_since[name] >= UNREFERENCED_TTL_S
+                    elif name in classification.deletable or monotonic() - self._unreferenced_since[name] >= scaled(
+                        UNREFERENCED_TTL_S
                     ):
                         self._unreferenced_since.pop(name, None)
                         await asyncio.to_thread(archives.purge, name)
@@ -288,7 +292,7 @@ def _clean_candidates(request: CleanRequest, archives: ArchiveStore) -> dict[str
     # All uploads of idle owners are candidates, even those that have no task and thus no finish time.
     finish_times = dict.fromkeys(archives.uploaded_by(request.idle_owners), 0.0) if request.idle_owners else {}
     finish_times |= request.archives
-    idle_since_utc = time.time() - IDLE_S
+    idle_since_utc = time.time() - scaled(IDLE_S)
     for name, deletion in archives.find_absent(finish_times).items():
         if deletion is None or deletion.reason != "evicted":  # An evicted archive may still be on a standby.
             del finish_times[name]

@@ -37,11 +37,9 @@ class DefaultSocketLinks:
             Problem("socket", text, "move that file away, or repair its directory", subject=str(self._default_path))
         ]
 
-    async def update_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(CHECK_S)
-            with contextlib.suppress(OSError):  # Out of threads.
-                await asyncio.wrap_future(run_in_new_thread(self.update))  # The file system may hang.
+    async def run_once(self) -> None:
+        with contextlib.suppress(OSError):  # Out of threads.
+            await asyncio.wrap_future(run_in_new_thread(self.update))  # The file system may hang.
 
     def hand_over(self) -> None:
         """Hand the links over to the other daemon, or remove them. Call this before closing this daemon's socket."""

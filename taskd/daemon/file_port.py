@@ -13,6 +13,7 @@ from taskd.transport.acceptor import create_listener, reset_connection
 from taskd.transport.dialing import split_address
 from taskd.transport.mesh import ALL_ADDRESSES, PeerView
 from taskd.util.formats.problem import Problem
+from taskd.util.system.time_scale import scaled
 
 PORT_DEFAULT = 7712
 PROBE_S = 20.0  # Interval between probes of the leader's file port.
@@ -48,7 +49,7 @@ class LeaderProbe:
             self._problem = await asyncio.to_thread(_probe, leader)
             self.is_reachable = self._problem is None
         self._probed_cluster = cluster
-        self._next_probe_at = monotonic() + (PROBE_S if self.is_reachable else PROBE_RETRY_S)
+        self._next_probe_at = monotonic() + scaled(PROBE_S if self.is_reachable else PROBE_RETRY_S)
 
     def problems(self, leader: int | None) -> list[Problem]:
         """On a worker, report the last probe's failure, unless it probed a previous leader."""

@@ -150,30 +150,29 @@ class FileServerMonitor:
             return False
         return self._comparison is None or self._comparison.cluster != self.cluster
 
-    async def run(self, shell: Shell, mesh: Mesh, on_reachable: Callable[[], object]) -> None:
-        """Start the file server when needed and keep it informed of the leader, until cancelled.
-
-        `on_reachable` is called whenever `leader_probe.is_reachable` changes.
-        """
-        if self._should_start_eagerly():
+    def start_eagerly(self, mesh: Mesh) -> None:
+        """On a worker, start the file server now. That takes up to a second, which would delay the first task."""
+        if "worker" in self.node.roles:
             self._start(mesh)
-        while True:
-            ports = [build_files_port(peer) for peer in mesh.peers() if peer.files_port]
-            self._set_cluster(Cluster(shell.leader, tuple(ports)))
-            if self._process is None:
-                self._start_when_needed(mesh)
-            was_reachable = self.leader_probe.is_reachable
-            await self.leader_probe.probe_if_due(self.cluster)
-            if self.leader_probe.is_reachable != was_reachable:
-                on_reachable()
-            await shell.subscriptions.wait_for_leader(PEER_CHECK_S)
 
-    async def ping_periodically(self) -> None:
-        """Ping the file server to detect when it hangs. Runs until cancelled."""
-        while True:
-            await asyncio.sleep(PING_S)
-            if self._process is not None and not self._is_ping_pending:
-                self._ping()
+    async def run_once(self, shell: Shell, mesh: Mesh, on_reachable: Callable[[], object]) -> None:
+        """Start the file server if it is needed, and inform it of the leader and the other schedulers.
+
+        `on_reachable` is called if `leader_probe.is_reachable` changes.
+        """
+        ports = [build_files_port(peer) for peer in mesh.peers() if peer.files_port]
+        self._set_cluster(Cluster(shell.leader, tuple(ports)))
+        if self._process is None:
+            self._start_when_needed(mesh)
+        was_reachable = self.leader_probe.is_reachable
+        await self.leader_probe.probe_if_due(self.cluster)
+        if self.leader_probe.is_reachable != was_reachable:
+            on_reachable()
+
+    async def ping_once(self) -> None:
+        """Ping the file server, to detect when it hangs."""
+        if self._process is not None and not self._is_ping_pending:
+            self._ping()
 
     async def serve_claim_checks(self, store: Store) -> None:
         """Serve the file server's requests to verify that an upload really comes from the attempt it names.
@@ -197,9 +196,9 @@ class FileServerMonitor:
             if self._control is not None:
                 self._send(ReclaimSpaceResponse(request, evictable_bytes))
 
-    async def maintain_socket(self) -> None:
-        """Recreate files.sock whenever it is removed, until cancelled."""
-        await self._socket_file.keep_listening(self._use_listener)
+    async def restore_socket_once(self) -> None:
+        """Recreate files.sock if it was removed."""
+        await self._socket_file.run_once(self._use_listener)
 
     def reload(self) -> None:
         """Kill the file server, so that the next one starts with the current keys and settings."""
@@ -218,13 +217,6 @@ class FileServerMonitor:
             if listener.family == socket.AF_UNIX:
                 close_listener(listener)
             listener.close()
-
-    def _should_start_eagerly(self) -> bool:
-        """Whether the file server starts with the daemon rather than on demand.
-
-        Startup takes up to a second, which would delay a worker's first task with files.
-        """
-        return "worker" in self.node.roles
 
     def _set_cluster(self, cluster: Cluster) -> None:
         """Store the current leader and schedulers, and send them to the file server if they changed.
@@ -276,7 +268,7 @@ class FileServerMonitor:
                 env=subprograms.environment(os.environ | _EXTRA_ENVIRONMENT),
                 process_group=0,  # The daemon handles Ctrl-C.
             )
-        except OSError as error:  # `run` retries.
+        except OSError as error:  # `run_once` retries.
             log("error", "the file server cannot be started", reason=str(error))
             self._start_error = str(error)
             self._control = None

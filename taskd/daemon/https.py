@@ -33,6 +33,7 @@ from taskd.transport.dialing import split_address
 from taskd.transport.rejection_log import RejectionLog
 from taskd.util.formats.problem import Problem
 from taskd.util.system.path_executor import PathExecutor
+from taskd.util.system.time_scale import scaled
 
 RETRY_S = 2.0
 RENEW_BEFORE = timedelta(weeks=2)
@@ -135,7 +136,7 @@ class HttpsServer:
         with running tasks.
         """
         while not self._is_closed:
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(scaled(RETRY_S))
             try:
                 is_open = await self.open()
             except ConfigError as error:

@@ -1,6 +1,5 @@
 """Logs which leader this node joined, and warns with advice while a worker cannot reach any scheduler."""
 
-import asyncio
 from collections.abc import Callable, Sequence
 
 from taskd.daemon.logs import log
@@ -25,18 +24,31 @@ async def log_leader_changes(shell: Shell, get_node_name: Callable[[int], str]) 
         await shell.subscriptions.wait_for_leader(REPEAT_S_MAX)
 
 
-async def warn_while_leaderless(shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
-    """Warn with exponential backoff while no scheduler is reachable, until cancelled.
+class LeaderlessWarning:
+    """Warns with exponential backoff while no scheduler is reachable.
 
     `tried` lists where the settings make this node look for schedulers.
     """
-    wait_s = NO_LEADER_WARNING_S
-    while True:
-        await asyncio.sleep(wait_s)
-        if shell.leader is not None or mesh.peers() or monotonic() - shell.leaderless_since < NO_LEADER_WARNING_S:
-            wait_s = NO_LEADER_WARNING_S
-            continue
-        addresses = dict.fromkeys([*tried, *mesh.address_book.recent_addresses(monotonic()).values()])
+
+    def __init__(self, shell: Shell, mesh: Mesh, tried: Sequence[str]) -> None:
+        self._shell = shell
+        self._mesh = mesh
+        self._tried = tried
+        self._wait_s = NO_LEADER_WARNING_S
+
+    async def run_once(self) -> float:
+        """Warn if no scheduler is reachable, and return the pause until the next pass."""
+        shell = self._shell
+        if shell.leader is not None or self._mesh.peers() or monotonic() - shell.leaderless_since < NO_LEADER_WARNING_S:
+            self._wait_s = NO_LEADER_WARNING_S
+        else:
+            self._warn()
+            self._wait_s = min(self._wait_s * 4, REPEAT_S_MAX)
+        return self._wait_s
+
+    def _warn(self) -> None:
+        mesh = self._mesh
+        addresses = dict.fromkeys([*self._tried, *mesh.address_book.recent_addresses(monotonic()).values()])
         fields = {"tried": ", ".join(list(addresses)[:TRIED_MAX]) or "nothing: mDNS is off"}
         if found := mesh.dial_errors.messages(monotonic()):
             fields["found"] = "; ".join(found)
@@ -44,4 +56,3 @@ async def warn_while_leaderless(shell: Shell, mesh: Mesh, tried: Sequence[str]) 
         if DialCause.NO_RESPONSE in mesh.dial_errors.causes(monotonic()):
             text = "no scheduler reached: start the one that is not responding, or open its port in the firewall"
         log("warning", text, **fields)
-        wait_s = min(wait_s * 4, REPEAT_S_MAX)

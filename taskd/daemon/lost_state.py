@@ -50,20 +50,18 @@ class StateLossCheck:
     def problems(self) -> list[Problem]:
         return [Problem(LOST_STATE, LOST_MESSAGE, self._advice)] if self._is_lost() else []
 
-    async def run(self) -> None:
-        """Write the marker file once there is a commit, and log a loss or a recovery. Runs until cancelled.
+    async def run_once(self) -> float | None:
+        """Write the marker file if there is a commit, and log a loss or a recovery. Repeats sooner until it is written.
 
         An administrator accepts a loss by removing the file.
         """
-        while True:
-            await asyncio.sleep(FIRST_COMMIT_POLL_S if self._expected_commit is None else POLL_S)
-            self._log_change()
-            if self._is_lost() and not await asyncio.to_thread(os.path.exists, self._path):
-                log("warning", "this scheduler is continuing without its lost tasks")
-                self._expected_commit = None
-                self._was_lost = False
-            if self._expected_commit is None:
-                self.write_marker()
+        self._log_change()
+        if self._is_lost() and not await asyncio.to_thread(os.path.exists, self._path):
+            log("warning", "this scheduler is continuing without its lost tasks")
+            self._expected_commit = None
+            self._was_lost = False
+        self.write_marker()
+        return FIRST_COMMIT_POLL_S if self._expected_commit is None else None
 
     def write_marker(self) -> None:
         """Record one existing commit in the marker file, so that a later start can detect a lost database.

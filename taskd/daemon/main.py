@@ -19,6 +19,7 @@ from taskd.config.settings import Config, changed_keys, key_path
 from taskd.config.settings import load as load_config
 from taskd.core import events as ev
 from taskd.daemon import logs
+from taskd.daemon.background import start_background_work
 from taskd.daemon.console_log import use_console_format
 from taskd.daemon.container_init import fork_from_init
 from taskd.daemon.files import Files
@@ -26,6 +27,7 @@ from taskd.daemon.https import HttpsServer
 from taskd.daemon.join_log import log_leader_changes
 from taskd.daemon.logs import log
 from taskd.daemon.sd_notify import HealthCheck, Notifier, StartupReporter, SystemdReporter
+from taskd.daemon.settings_check import CHECK_S as SETTINGS_CHECK_S
 from taskd.daemon.settings_check import INVALID_MESSAGE, SettingsCheck, invalid_file_problem, settings_disk
 from taskd.daemon.shell import Shell
 from taskd.daemon.startup import (
@@ -36,7 +38,6 @@ from taskd.daemon.startup import (
     open_store,
     scheduler_settings,
     serve_api,
-    start_background_work,
     start_worker,
     wait_for_users,
 )
@@ -53,7 +54,7 @@ from taskd.transport.keyring import Keys, load_keys
 from taskd.transport.mesh import Mesh
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.problem import Problem
-from taskd.util.system import event_loop, linux
+from taskd.util.system import event_loop, linux, periodic
 from taskd.util.system.path_executor import PathExecutor
 from taskd.util.system.thread_pool import prestarted_thread_pool
 from taskd.version import VERSION
@@ -225,7 +226,7 @@ class Daemon:
         linux.lock_code_pages()  # Under memory pressure, the kernel evicts code before it kills a task (decision 0119).
         reporter = self._report_started(components)
         components.service.problems.add_checks(self._current_reload_problems, self._settings_check.problems)
-        components.background.start(self._settings_check.run())
+        components.background.start(periodic.every(SETTINGS_CHECK_S, self._settings_check.run_once))
         self._key_disk.on_recovered = self._reload_requested.set
         self._settings_disk.on_recovered = self._reload_requested.set
         if self._https is not None:

@@ -32,6 +32,7 @@ class DatabaseRemovalCheck:
         self._store = store
         self._shell = shell
         self._message = f"the database {store.path} was removed or replaced"
+        self._failed_checks = 0  # consecutive checks that found no database
 
     def problems(self) -> list[Problem]:
         """Return a problem if this scheduler's database file was deleted while it was running."""
@@ -41,21 +42,18 @@ class DatabaseRemovalCheck:
             return [Problem("database", self._message, "start this scheduler again after it exits", subject="removed")]
         return [Problem("database", f"{self._message}, so nothing can be changed", ADVICE, subject="removed")]
 
-    async def run(self) -> None:
-        """Check every second whether the database was deleted, and if so exit once another scheduler has all tasks."""
+    async def run_once(self) -> None:
+        """Check whether the database was deleted, and if so exit once another scheduler has all tasks."""
         shell = self._shell
-        failed_checks = 0  # consecutive checks that found no database
-        while True:
-            await asyncio.sleep(CHECK_S)
-            try:
-                shell.is_store_removed = await asyncio.wrap_future(run_in_new_thread(self._store.is_removed))
-            except OSError:
-                continue  # Out of threads, or a disk error, which commits will report.
-            failed_checks = failed_checks + 1 if shell.is_store_removed else 0
-            if failed_checks == 1:
-                log("error", self._message)
-            if failed_checks and self._has_replica(failed_checks):
-                shell.store_lost(f"{self._message}. Start this scheduler again: it copies the tasks from the leader")
+        try:
+            shell.is_store_removed = await asyncio.wrap_future(run_in_new_thread(self._store.is_removed))
+        except OSError:
+            return  # Out of threads, or a disk error, which commits will report.
+        self._failed_checks = self._failed_checks + 1 if shell.is_store_removed else 0
+        if self._failed_checks == 1:
+            log("error", self._message)
+        if self._failed_checks and self._has_replica(self._failed_checks):
+            shell.store_lost(f"{self._message}. Start this scheduler again: it copies the tasks from the leader")
 
     def _has_replica(self, failed_checks: int) -> bool:
         """Whether another scheduler has all tasks, so that this one, whose database was deleted, can safely exit.

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping
 from taskd.daemon.logs import log
 from taskd.daemon.service import DaemonService
 from taskd.schema.cluster import ClusterView
+from taskd.util.system import periodic
 from taskd.worker.state.worker import Worker
 
 STATUS_S = 5.0
@@ -80,30 +81,34 @@ class SystemdReporter:
             return
         self._notifier.ready(self._refresh_status())
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._report_status_periodically())
-            if self._notifier.watchdog_s is not None:
-                group.create_task(self._ping_watchdog(self._notifier.watchdog_s))
+            group.create_task(periodic.every(STATUS_S, self.report_status_once, first_s=LEADERLESS_STATUS_S))
+            if (watchdog_s := self._notifier.watchdog_s) is not None:
+                group.create_task(periodic.every(watchdog_s, self.ping_watchdog_once, watchdog_s, first_s=0.0))
 
-    async def _report_status_periodically(self) -> None:
-        while True:
-            await asyncio.sleep(STATUS_S if self._service.ready().ready else LEADERLESS_STATUS_S)
-            if self._is_stopping:  # `stopping` reports the progress.
-                return
-            self._report_status()
+    async def report_status_once(self) -> float | None:
+        """Send the status line if it has changed. Repeats sooner while there is no leader."""
+        if self._is_stopping:  # `stopping` reports the progress.
+            return None
+        previous = self._status
+        if self._refresh_status() != previous:
+            self._notifier.status(self._status)
+        return None if self._service.ready().ready else LEADERLESS_STATUS_S
 
-    async def _ping_watchdog(self, interval_s: float) -> None:
-        """Ping the watchdog whenever the health check passes, so that systemd restarts a daemon that stays stuck."""
-        while True:
-            reason = await self._health_check.unhealthy_reason()
-            if not reason:
-                self._notifier.watchdog()
-            if reason != self._unhealthy_reason:
-                if reason:
-                    log("error", "this daemon is not responding; it will be restarted if this continues", reason=reason)
-                else:
-                    log("info", "this daemon is responding again")
-                self._unhealthy_reason = reason
-            await asyncio.sleep(min(interval_s, UNHEALTHY_POLL_S) if reason else interval_s)
+    async def ping_watchdog_once(self, interval_s: float) -> float:
+        """Ping the watchdog if the health check passes, so that systemd restarts a daemon that stays stuck.
+
+        Returns the pause until the next pass.
+        """
+        reason = await self._health_check.unhealthy_reason()
+        if not reason:
+            self._notifier.watchdog()
+        if reason != self._unhealthy_reason:
+            if reason:
+                log("error", "this daemon is not responding; it will be restarted if this continues", reason=reason)
+            else:
+                log("info", "this daemon is responding again")
+            self._unhealthy_reason = reason
+        return min(interval_s, UNHEALTHY_POLL_S) if reason else interval_s
 
     def reloading(self) -> None:
         """Report that a reload started. Must be followed by `reloaded`."""
@@ -118,11 +123,6 @@ class SystemdReporter:
         if not progress and self._worker is not None and self._worker.running_count:
             progress = f"{_pluralize(self._worker.running_count)} to finish"
         self._notifier.stopping(f"stopping: {progress}" if progress else "stopping", within_s)
-
-    def _report_status(self) -> None:
-        previous = self._status
-        if self._refresh_status() != previous:
-            self._notifier.status(self._status)
 
     def _refresh_status(self) -> str:
         """Recompute, store and return the status line."""

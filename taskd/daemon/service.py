@@ -1,6 +1,5 @@
 """The daemon's implementation of the API's service: the node-level part, combined with the cluster and task parts."""
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import cached_property
@@ -265,13 +264,7 @@ class DaemonService:
     async def file_store(self) -> FileStore:
         return await self._files.access.usage()
 
-    async def watch_disk(self) -> None:
-        """Check every second whether the disk has enough space for new tasks, until cancelled."""
-        while True:
-            self.check_free_space()
-            await asyncio.sleep(DISK_CHECK_S)
-
-    def check_free_space(self) -> None:
+    async def check_disk_once(self) -> None:
         """Check the free space, and notify the node when the disk becomes full or has space again."""
         was_full = bool(self._views.disk_full)
         with suppress(StoreError):  # Commits will fail too, and report the reason.

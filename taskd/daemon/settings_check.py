@@ -3,7 +3,6 @@
 Differences are reported but not applied, because the file may be half edited and a reload also replaces the handlers.
 """
 
-import asyncio
 from collections.abc import Callable
 
 from taskd.config.settings import Config, changed_keys
@@ -72,20 +71,18 @@ class SettingsCheck:
         """Immediately report that a reload could not read the settings."""
         self._listed_problems = self._last_found = [invalid_file_problem(INVALID_MESSAGE, error)]
 
-    async def run(self) -> None:
-        """Poll the configuration until cancelled, and list its differences from the active settings as problems."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            try:
-                found = self._differences(await self._disk.run(self._read_config))
-            except DiskUnresponsive:
-                continue
-            except (TaskdError, OSError) as error:
-                found = [invalid_file_problem(INVALID_MESSAGE, error)]
-            # Debounce: report a difference only when seen twice, because a reload or restart usually follows a change.
-            previous_subjects = {problem.subject for problem in self._last_found}
-            self._listed_problems = [problem for problem in found if problem.subject in previous_subjects]
-            self._last_found = found
+    async def run_once(self) -> None:
+        """Read the configuration, and list its differences from the active settings as problems."""
+        try:
+            found = self._differences(await self._disk.run(self._read_config))
+        except DiskUnresponsive:
+            return
+        except (TaskdError, OSError) as error:
+            found = [invalid_file_problem(INVALID_MESSAGE, error)]
+        # Debounce: report a difference only when seen twice, because a reload or restart usually follows a change.
+        previous_subjects = {problem.subject for problem in self._last_found}
+        self._listed_problems = [problem for problem in found if problem.subject in previous_subjects]
+        self._last_found = found
 
     def _differences(self, config: Config) -> list[Problem]:
         """Return problems for the changes in `config` that need a restart or a reload."""

@@ -30,7 +30,8 @@ from taskd.transport.connection import monotonic as monotonic  # noqa: PLC0414  
 from taskd.transport.mesh import Mesh
 from taskd.util.formats.limits import STOP_CALL_WAIT_S
 from taskd.util.formats.problem import Problem
-from taskd.util.system import failpoints
+from taskd.util.system import failpoints, periodic
+from taskd.util.system.time_scale import scaled
 from taskd.worker.journal.journal import Journal
 from taskd.worker.runner.runner import Runner
 
@@ -113,6 +114,7 @@ class Shell:
         self._is_journal_failing = False
         self._unjournaled_attempts: list[AttemptEnded] = []
         self._unsynced_since: float | None = None
+        self._clock_checked_at = 0.0  # in loop time
         self._utc_offset_s = 0.0
         self._handlers = self._builtin_handlers()
         self._read_clock()
@@ -366,14 +368,15 @@ class Shell:
     async def run(self) -> None:
         """Write commits, run reads, watch the clock, and sync the journal, until cancelled."""
         self._alive_at = monotonic()
+        self._clock_checked_at = self._loop.time()
         async with asyncio.TaskGroup() as group:
             if self.store is not None:
                 assert self._store_reader is not None
                 group.create_task(self._write_commits(self.store))
                 group.create_task(self._store_reader.run())
             if self.journal is not None:
-                group.create_task(self._sync_journal_periodically(self.journal))
-            group.create_task(self._watch_clock())
+                group.create_task(periodic.every(CLOCK_CHECK_S, self.sync_journal_once, self.journal))
+            group.create_task(periodic.every(CLOCK_CHECK_S, self.check_clock_once))
 
     async def _write_commits(self, store: Store) -> None:
         """Write the node's commits one at a time, and post the outcome of each as an event. Runs until cancelled."""
@@ -413,7 +416,7 @@ class Shell:
                 if not is_unreachable:
                     log("error", "the database is unreachable; running tasks continue", reason=error.message)
                 is_unreachable = True
-            await asyncio.sleep(COMMIT_RETRY_S)
+            await asyncio.sleep(scaled(COMMIT_RETRY_S))
         if self.is_waiting_for_space:
             log("info", "the disk has free space again")
         if is_unreachable:
@@ -433,18 +436,16 @@ class Shell:
             if not is_logged:
                 log("error", "commits wait until the database is back; running tasks continue")
             is_logged = True
-            await asyncio.sleep(COMMIT_RETRY_S)
+            await asyncio.sleep(scaled(COMMIT_RETRY_S))
 
-    async def _watch_clock(self) -> None:
-        """Measure event loop lag, and detect process pauses and clock changes, until cancelled."""
-        while True:
-            due_at = self._loop.time() + CLOCK_CHECK_S
-            await asyncio.sleep(CLOCK_CHECK_S)
-            self.loop_lag.observe(max(0.0, self._loop.time() - due_at))
-            if monotonic() - self._alive_at > self._stall_s:
-                self.post_event(ev.Ticked())  # This makes the node notice the pause.
-            self._alive_at = monotonic()
-            self._read_clock()
+    async def check_clock_once(self) -> None:
+        """Measure how late this pass is as the event loop's lag, and detect process pauses and clock changes."""
+        self.loop_lag.observe(max(0.0, self._loop.time() - self._clock_checked_at - CLOCK_CHECK_S))
+        if monotonic() - self._alive_at > self._stall_s:
+            self.post_event(ev.Ticked())  # This makes the node notice the pause.
+        self._alive_at = monotonic()
+        self._read_clock()
+        self._clock_checked_at = self._loop.time()
 
     def _read_clock(self) -> None:
         """Measure the offset between UTC and the monotonic clock, and notify the node if it has changed."""
@@ -454,27 +455,25 @@ class Shell:
             self._utc_offset_s = offset_s
             self.post_event(ev.ClockRead(offset_s))
 
-    async def _sync_journal_periodically(self, journal: Journal) -> None:
-        """Fsync the journal when outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgment, until cancelled.
+    async def sync_journal_once(self, journal: Journal) -> None:
+        """Fsync the journal if outcomes have waited JOURNAL_SYNC_S for a leader's acknowledgment.
 
         Acknowledged outcomes are already on the leader's disk.
         """
         worker = self.node.worker
         assert worker is not None
-        while True:
-            await asyncio.sleep(CLOCK_CHECK_S)
-            if self._unsynced_since is None:
-                continue
-            if not worker.unacknowledged_count:
-                self._unsynced_since = None
-            elif monotonic() - self._unsynced_since > JOURNAL_SYNC_S:
-                self._unsynced_since = None
-                failpoints.hit("journal.sync.before")
-                try:
-                    await journal.sync()
-                except (OSError, StoreError) as error:
-                    log("error", "the journal cannot be synced to disk", reason=str(error))
-                failpoints.hit("journal.sync.after")
+        if self._unsynced_since is None:
+            return
+        if not worker.unacknowledged_count:
+            self._unsynced_since = None
+        elif monotonic() - self._unsynced_since > scaled(JOURNAL_SYNC_S):
+            self._unsynced_since = None
+            failpoints.hit("journal.sync.before")
+            try:
+                await journal.sync()
+            except (OSError, StoreError) as error:
+                log("error", "the journal cannot be synced to disk", reason=str(error))
+            failpoints.hit("journal.sync.after")
 
     def close(self) -> None:
         """Fail all waiting calls with Stopping."""

@@ -23,6 +23,7 @@ from taskd.daemon.shell import monotonic
 from taskd.fileserver.blob_store import EXPIRED_UTC, RELEASED_UTC, SPARE_UTC, ArchiveStore
 from taskd.protocol.messages import TaskRow
 from taskd.store.base import Query, Store
+from taskd.util.system.time_scale import scaled
 
 UNUSED_S = 300.0
 ROW_BATCH_SIZE = 100
@@ -94,7 +95,7 @@ class SnapshotPruner:
         now = monotonic()
         expired = (name for name in used_utc if used_utc[name] == usage.mark_for(name) == EXPIRED_UTC)
         self._expired_at = {name: self._expired_at.get(name, now) for name in expired}
-        due = {name for name, at in self._expired_at.items() if now - at >= UNUSED_S}
+        due = {name for name, at in self._expired_at.items() if now - at >= scaled(UNUSED_S)}
         to_mark = {name for name in used_utc if usage.mark_for(name) not in (None, used_utc[name])}
         # A full scan is only worthwhile for archives that are about to be marked or deleted.
         await self._scan_all_tasks(to_mark | due, usage, store)

@@ -20,6 +20,7 @@ from msgspec.structs import asdict, replace
 
 from taskd.api.dispatch import dispatch, error_response
 from taskd.api.endpoints.schedules import start_run
+from taskd.api.server import socket_file
 from taskd.api.server.app import serve
 from taskd.api.server.rate_limits import UserLimits
 from taskd.api.server.unix_auth import ADMIN_GROUP, UnixAuthenticator
@@ -29,27 +30,26 @@ from taskd.core import effects as fx
 from taskd.core import events as ev
 from taskd.core.settings import SchedulerSettings
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.daemon.addresses import AddressPersister
+from taskd.daemon import lost_state
+from taskd.daemon.addresses import SAVE_INTERVAL_S, AddressPersister
 from taskd.daemon.admin.backup import Backups
 from taskd.daemon.audit import AuditLog
 from taskd.daemon.curves import CURVES_PATH, CurveProcess
+from taskd.daemon.default_socket import CHECK_S as DEFAULT_SOCKET_CHECK_S
 from taskd.daemon.default_socket import DefaultSocketLinks
 from taskd.daemon.files import Files
 from taskd.daemon.https import HttpsServer
-from taskd.daemon.join_log import warn_while_leaderless
+from taskd.daemon.join_log import NO_LEADER_WARNING_S, LeaderlessWarning
 from taskd.daemon.logs import log
-from taskd.daemon.lost_state import LOST_STATE, StateLossCheck
+from taskd.daemon.lost_state import StateLossCheck
 from taskd.daemon.relay import directories, executors, outputs
 from taskd.daemon.relay.calls import CallMessage, PeerCalls
-from taskd.daemon.removed_database import DatabaseRemovalCheck
 from taskd.daemon.schedule_owner_check import ACCESS_PATH, AccessCheck
 from taskd.daemon.sd_notify import StartupReporter
 from taskd.daemon.service import DaemonService
 from taskd.daemon.shell import Shell
 from taskd.daemon.state_dir import Identity, StateDirectory
-from taskd.daemon.store_reader import LeaderWatch
 from taskd.daemon.subscriptions import Subscriptions
-from taskd.daemon.watch_resync import resync_watches
 from taskd.daemon.worker.runners import WorkerRunners, resolve_task_user
 from taskd.discovery import Discovery
 from taskd.errors import DatabaseFull, StoreError, TaskdError, UserDirectoryUnresponsive
@@ -63,8 +63,10 @@ from taskd.transport.keyring import Keys
 from taskd.transport.mesh import Mesh, MeshEvent
 from taskd.transport.tls import SchedulerKey
 from taskd.util.formats.cron import next_after
+from taskd.util.system import periodic
 from taskd.util.system.file_status import path_exists
 from taskd.util.system.paths import SOCKET_NAME
+from taskd.util.system.time_scale import scaled
 from taskd.util.system.user_directory import UserDirectory
 from taskd.worker.journal.journal import Journal
 from taskd.worker.runner.output.output import RUNNING_DIRECTORY_NAME
@@ -256,6 +258,7 @@ async def start_worker(
         scheduler_directory=state.role_directory("scheduler"),  # The services of both roles share one state directory.
         restricted_users=config.api.restricted_users,
     )
+    stack.callback(runners.health.close)
     await runners.runner.open()
     stack.push_async_callback(runners.runner.close)
     await runners.gpus.open()
@@ -322,7 +325,7 @@ async def assemble(resources: Resources, keys: Keys, *, is_founder: bool) -> Com
     if shell.node.scheduler is not None:
         state_loss = StateLossCheck(resources.state.role_directory("scheduler"), shell.node.scheduler.outbox)
         service.problems.add_checks(state_loss.problems)
-        background.start(state_loss.run())
+        background.start(periodic.every(lost_state.POLL_S, state_loss.run_once, first_s=lost_state.FIRST_COMMIT_POLL_S))
         stack.callback(state_loss.write_marker)  # The daemon may stop right after its first commit.
     if resources.runners is not None:
         resources.runners.connect(shell.post_event)
@@ -476,7 +479,13 @@ def scheduler_settings(config: Config) -> SchedulerSettings:
     same_named = {name: configured[name] for name in SchedulerSettings.__struct_fields__ if name in configured}
     finished_age_max_s = config.scheduler.finished_age_max
     is_shared = bool(config.store.url)
-    return SchedulerSettings(**same_named, finished_age_max_s=finished_age_max_s, is_shared=is_shared)
+    settings = SchedulerSettings(**same_named, finished_age_max_s=finished_age_max_s, is_shared=is_shared)
+    return replace(  # The pure core cannot read the time scale.
+        settings,
+        history_age_max_s=scaled(settings.history_age_max_s),
+        preemption_wait_s=scaled(settings.preemption_wait_s),
+        preemption_exempt_s=scaled(settings.preemption_exempt_s),
+    )
 
 
 # -- Other nodes -------------------------------------------------------------------------------------------------------
@@ -491,13 +500,16 @@ async def join_cluster(components: Components) -> None:
     addresses = AddressPersister(resources.state.main / "addresses.json", mesh)
     addresses.load()
     await mesh.start()
+    resources.stack.callback(addresses.close)
     resources.stack.push_async_callback(mesh.stop, "stopping")
     for moved in components.service.moved_ports():
         log("info", "the default port is in use, so another one was chosen", usual=moved.usual, port=moved.port)
-    components.background.start(addresses.save_periodically())
+    components.background.start(periodic.every(SAVE_INTERVAL_S, addresses.run_once))
     if shell.node.scheduler is None:
         sources = ["mDNS", *network.join] if network.mdns else list(network.join)
-        components.background.start(warn_while_leaderless(shell, mesh, sources))
+        components.background.start(
+            periodic.every(NO_LEADER_WARNING_S, LeaderlessWarning(shell, mesh, sources).run_once)
+        )
     else:
         components.background.start(_report_initial_dials_done(shell, mesh, shell.node.scheduler))
     if network.mdns:
@@ -522,58 +534,6 @@ async def _report_initial_dials_done(shell: Shell, mesh: Mesh, scheduler: Schedu
     shell.post_event(ev.DialingChanged(is_dialing=False))
 
 
-# -- Background work ---------------------------------------------------------------------------------------------------
-
-
-def start_background_work(components: Components) -> None:
-    """Start the loops that run until the daemon stops."""
-    start = components.background.start
-    shell = components.shell
-    files = components.resources.files
-    store = components.resources.store
-    runners = components.resources.runners
-    start(
-        files.server.run(
-            shell, components.mesh, on_reachable=runners.report_offer if runners is not None else lambda: None
-        )
-    )
-    start(files.server.ping_periodically())
-    start(files.server.maintain_socket())
-    if runners is not None:
-        start(runners.gpus.run())
-        start(runners.usage.run(lambda usage: shell.post_event(ev.UsageMeasured(usage))))
-        assert shell.node.worker is not None
-        start(runners.evictor.run(shell.node.worker.assigned_attempts))
-        start(files.server.serve_space_requests(runners.evictor.reclaim_for_store))
-        start(runners.inputs.task_archives.run_prefetcher())
-        start(runners.unpacked_data.remove_unpacked_archives())
-        start(runners.watch_health())
-        start(runners.software.watch(runners.report_offer))
-        start(runners.services.watch())
-        start(runners.availability.watch(shell, runners.offer))
-        # Load handlers in the background: a module may hang, and the service manager would time the daemon out.
-        start(runners.pool.load(runners.on_handlers_changed))
-    start(components.service.problems.run(components.mesh.report_problems))
-    if store is None:
-        start(files.deletion.prune_cache_periodically())
-    else:
-        problems = components.service.problems
-        start(resync_watches(shell, store))
-        start(files.server.serve_claim_checks(store))
-        start(components.service.archive_retention.run(lambda: problems.local_problem(LOST_STATE) is not None))
-        start(store.watch_for_hangs())
-        start(components.service.feed.run())
-        start(components.service.watch_disk())
-        if isinstance(store, SQLiteStore):
-            removal = DatabaseRemovalCheck(store, shell)
-            problems.add_checks(removal.problems)
-            start(removal.run())
-        if store.is_shared:
-            leader_watch = LeaderWatch(store, shell.post_event, shell.node)
-            problems.add_checks(leader_watch.problems)
-            start(leader_watch.run())
-
-
 # -- Clients -----------------------------------------------------------------------------------------------------------
 
 
@@ -596,14 +556,18 @@ async def serve_api(components: Components) -> HttpsServer | None:
     stack.push_async_callback(local_server.close)
     assert local_server.file is not None
     components.service.problems.add_checks(local_server.file.problems)
-    listener_task = components.background.start(local_server.file.keep_listening(local_server.use_unix_listener))
+    listener_task = components.background.start(
+        periodic.every(socket_file.CHECK_INTERVAL_S, local_server.file.run_once, local_server.use_unix_listener)
+    )
     stack.callback(listener_task.cancel)  # This runs before `local_server.close` removes the file.
     if local_server.file.path.name != SOCKET_NAME and not config.node.socket:
         default_socket = DefaultSocketLinks(local_server.file.path)
         default_socket.update()
         components.service.problems.add_checks(default_socket.problems)
         stack.callback(default_socket.hand_over)
-        stack.callback(components.background.start(default_socket.update_periodically()).cancel)
+        stack.callback(
+            components.background.start(periodic.every(DEFAULT_SOCKET_CHECK_S, default_socket.run_once)).cancel
+        )
     if not api.listen:
         return None
     https = HttpsServer(components.service.api, config, user_limits)

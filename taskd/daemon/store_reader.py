@@ -89,26 +89,24 @@ class LeaderWatch:
         self._post_event = post_event
         self._node = node
         self._failing_since: float | None = None  # monotonic
+        self._previous: LeaderHeartbeat | None = None
 
-    async def run(self) -> None:
-        """Poll the leader's heartbeat in the database, and post each new one to the node. Runs until cancelled.
+    async def run_once(self) -> None:
+        """Read the leader's heartbeat from the database, and post it to the node if it is new.
 
         If this node leads, the same query writes its heartbeat.
         """
-        previous: LeaderHeartbeat | None = None
-        while True:
-            try:
-                heartbeat = await self._store.exchange_heartbeat(leading_term(self._node))
-            except StoreUnavailable, StoreError:
-                if self._failing_since is None:
-                    self._failing_since = monotonic()
-                self._post_event(ev.LeaderSeen(None))
-            else:
-                self._failing_since = None
-                if heartbeat != previous and heartbeat.term.epoch:  # Epoch 0: no scheduler has led yet.
-                    self._post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_replicated))
-                previous = heartbeat
-            await asyncio.sleep(HEARTBEAT_POLL_S)
+        try:
+            heartbeat = await self._store.exchange_heartbeat(leading_term(self._node))
+        except StoreUnavailable, StoreError:
+            if self._failing_since is None:
+                self._failing_since = monotonic()
+            self._post_event(ev.LeaderSeen(None))
+        else:
+            self._failing_since = None
+            if heartbeat != self._previous and heartbeat.term.epoch:  # Epoch 0: no scheduler has led yet.
+                self._post_event(ev.LeaderSeen(heartbeat.term, heartbeat.is_replicated))
+            self._previous = heartbeat
 
     def problems(self) -> list[Problem]:
         """Report a shared database that has been unreadable for FAILING_S.

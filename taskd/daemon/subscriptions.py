@@ -171,6 +171,7 @@ class Subscriptions:
         self._streams: set[_EventStream] = set()
         self._stream_lock = asyncio.Lock()  # Only one stream builds events per loop iteration.
         self._leader_waiters: list[asyncio.Future[None]] = []
+        self._leader_events: list[asyncio.Event] = []
 
     def subscribe(self, task_id: bytes, watch: TaskWatch) -> None:
         """Notify a watch when this task finishes."""
@@ -271,6 +272,14 @@ class Subscriptions:
         self._leader_waiters = []
         for waiter in waiters:
             _resolve(waiter)
+        for event in self._leader_events:
+            event.set()
+
+    def new_leader_event(self) -> asyncio.Event:
+        """Return an event that is set whenever the leader changes. The caller clears it."""
+        event = asyncio.Event()
+        self._leader_events.append(event)
+        return event
 
     async def wait_for_leader(self, timeout_s: float) -> None:
         """Wait until the leader changes or the timeout expires."""

@@ -96,21 +96,15 @@ class EvictableReplicator:
             else:
                 del absent[name]
 
-    async def sync_forever(self) -> None:
-        """Periodically sync deletions and evictable archives with the other schedulers, until cancelled.
-
-        The next round starts early after a failure, or when `compare_now` is set.
-        """
-        while True:
-            self.compare_now.clear()
-            delay_s = EVICTABLE_SYNC_INTERVAL_S
-            for port in self._other_schedulers.cluster.schedulers:
-                try:
-                    await self.sync_with(port)
-                except Unavailable, OSError:
-                    delay_s = SYNC_INTERVAL_S
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.compare_now.wait(), delay_s)
+    async def run_once(self) -> float | None:
+        """Sync deletions and evictable archives with the other schedulers. Repeats sooner after a failure."""
+        delay_s = None
+        for port in self._other_schedulers.cluster.schedulers:
+            try:
+                await self.sync_with(port)
+            except Unavailable, OSError:
+                delay_s = SYNC_INTERVAL_S
+        return delay_s
 
     async def sync_with(self, port: FilesPort) -> None:
         """Apply another scheduler's `taskd clean` deletions, and fetch its evictable archives into free space.

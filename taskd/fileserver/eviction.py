@@ -61,13 +61,11 @@ class StoreEvictor:
         self._rescan_at = inf  # monotonic
         self._lock = asyncio.Lock()
 
-    async def maintain_free_space(self) -> None:
-        """Keep enough disk space free for the database and for tasks on the same disk. Runs until cancelled."""
-        while True:
-            with contextlib.suppress(OSError):  # Uploads hit the same error and report it.
-                await self.refresh()
-                await self.reclaim_space(0)
-            await asyncio.sleep(CHECK_INTERVAL_S)
+    async def run_once(self) -> None:
+        """Evict until enough disk space is free for the database and for tasks on the same disk."""
+        with contextlib.suppress(OSError):  # Uploads hit the same error and report it.
+            await self.refresh()
+            await self.reclaim_space(0)
 
     async def refresh(self) -> None:
         """Rescan the evictable archives if the daemon has changed them."""

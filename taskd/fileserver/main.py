@@ -20,6 +20,7 @@ import signal
 import socket
 import ssl
 from collections import Counter
+from collections.abc import Coroutine
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -58,8 +59,14 @@ from taskd.fileserver import replication
 from taskd.fileserver.attempt_claims import AttemptClaim, CheckedClaim, ClaimChecker, ClaimVerdict
 from taskd.fileserver.blob_store import NAME, ArchiveStore, Uploader, parse_uploader
 from taskd.fileserver.download import FOLLOWS_UPLOAD_HEADER, send_growing_file, send_stored, send_while_fetching
-from taskd.fileserver.evictable_replication import LISTING_NAME, LOOKUP_NAME, ArchiveLookup, EvictableReplicator
-from taskd.fileserver.eviction import StoreEvictor
+from taskd.fileserver.evictable_replication import (
+    EVICTABLE_SYNC_INTERVAL_S,
+    LISTING_NAME,
+    LOOKUP_NAME,
+    ArchiveLookup,
+    EvictableReplicator,
+)
+from taskd.fileserver.eviction import CHECK_INTERVAL_S, StoreEvictor
 from taskd.fileserver.local_worker import LocalWorker, ReclaimSpaceRequest, ReclaimSpaceResponse
 from taskd.fileserver.schedulers import TRANSFER_CHUNK_BYTES, Cluster, OtherSchedulers
 from taskd.fileserver.scrubber import PackScrubber
@@ -70,6 +77,7 @@ from taskd.transport.http_connection import HttpConnection, error_document
 from taskd.transport.keyring import KeyRing, parse_keys
 from taskd.util.formats.problem import Problem
 from taskd.util.ipc.stream_frames import STREAMS_PATH
+from taskd.util.system import periodic
 from taskd.util.system.descriptors import probe_descriptors
 from taskd.util.system.file_status import path_exists
 from taskd.util.system.user_directory import UserDirectory
@@ -269,10 +277,7 @@ class FileServer:
         ]
         if remote is not None and (tls := self.keyring.current.server) is not None:
             servers.append(TlsListener(remote, tls, lambda: FilesConnection(self, http)))
-            servers.append(loop.create_task(self._replicas.sync_forever(self._send_to_daemon)))
-            servers.append(loop.create_task(self._evictable_replicas.sync_forever()))
-            servers.append(loop.create_task(self._evictor.maintain_free_space()))
-            servers.append(loop.create_task(self._scrubber.scrub_forever()))
+            servers += map(loop.create_task, self._store_jobs())
         while message := await _next_message(self._control):
             if message == PING:
                 problems = (*self._users.problems(), *self.failures.problems())
@@ -287,6 +292,23 @@ class FileServer:
                 await self._other_schedulers.update_cluster(decoded)
                 self._evictable_replicas.compare_now.set()
                 self._replicas.compare_now.set()
+
+    def _store_jobs(self) -> list[Coroutine[None, None, None]]:
+        """Return the background jobs that maintain a scheduler's store."""
+        replicas = self._replicas
+        evictable = self._evictable_replicas
+        return [
+            periodic.every(
+                replication.SYNC_INTERVAL_S,
+                replicas.sync_once,
+                self._send_to_daemon,
+                first_s=0.0,
+                wake=replicas.compare_now,
+            ),
+            periodic.every(EVICTABLE_SYNC_INTERVAL_S, evictable.run_once, first_s=0.0, wake=evictable.compare_now),
+            periodic.every(CHECK_INTERVAL_S, self._evictor.run_once, first_s=0.0),
+            self._scrubber.scrub_forever(),
+        ]
 
     def _send_to_daemon(self, message: Pong | replication.Comparison | AttemptClaim | ReclaimSpaceRequest) -> None:
         with contextlib.suppress(OSError):

@@ -291,14 +291,6 @@ class ArchiveReplicator:
         archives = await asyncio.to_thread(self._store.all)
         return "".join(f"{name} {used_utc}\n" for name, used_utc, _ in archives).encode()
 
-    async def sync_forever(self, report: Callable[[Comparison], object]) -> None:
-        """Periodically compare with the other schedulers and fetch missing archives, until cancelled."""
-        while True:
-            self.compare_now.clear()
-            if delay_s := await self.sync_once(report):
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self.compare_now.wait(), delay_s)
-
     async def sync_once(self, report: Callable[[Comparison], object]) -> float:
         """Compare archives with all other schedulers, report the differences, and fetch what is missing here.
 

@@ -30,11 +30,12 @@ from taskd.transport.dial_errors import DIAL_ERROR_TTL_S, DialCause, DialErrors
 from taskd.transport.dialing import Dialer, split_address
 from taskd.transport.handshake_limits import HandshakeLimiter, rate_limit_key
 from taskd.transport.keyring import KeyRing, Keys
-from taskd.transport.peer_exchange import PeerExchange
+from taskd.transport.peer_exchange import RESEND_S, PeerExchange
 from taskd.transport.rejected_nodes import RejectedNodes
 from taskd.transport.rejection_log import RejectionLog
 from taskd.transport.rotation import KeyRotation
 from taskd.util.formats.problem import Problem
+from taskd.util.system import periodic
 
 PORT_DEFAULT = 7710
 # Listening on all addresses is safe, because both sides must present a TLS certificate.
@@ -144,7 +145,7 @@ class Mesh:
         """Listen if this node is a scheduler, and connect to the addresses from the settings. Raises ConfigError."""
         if "scheduler" in self.node.roles:
             self._start_listening()
-            self._spawn(self._peer_exchange.resend_periodically())
+            self._spawn(periodic.every(RESEND_S, self._peer_exchange.run_once))
         self.rotation.start()
         for address in self._join:
             self._dialer.start(address)

@@ -4,7 +4,6 @@ A node that has found one scheduler thus finds all of them, even on a LAN withou
 addresses are only hints. They also tell a node which schedulers it should be able to reach.
 """
 
-import asyncio
 import ipaddress
 from collections.abc import Iterable
 
@@ -30,11 +29,9 @@ class PeerExchange:
         self._reported_by: dict[int, tuple[SchedulerAddress, ...]] = {}  # the last message of each connected scheduler
         self._unreached: dict[SchedulerAddress, float] = {}  # since when, monotonic
 
-    async def resend_periodically(self) -> None:
-        """Resend the hints to all peers periodically, because hints expire. Runs until cancelled."""
-        while True:
-            await asyncio.sleep(RESEND_S)
-            self._send_addresses(self._connections.values())
+    async def run_once(self) -> None:
+        """Resend the hints to all peers, because hints expire."""
+        self._send_addresses(self._connections.values())
 
     def on_peer_up(self, connection: Connection) -> None:
         """Track a newly connected peer, and send it the addresses of the schedulers."""

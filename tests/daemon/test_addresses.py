@@ -1,7 +1,5 @@
 """Known node addresses are persisted across restarts."""
 
-import asyncio
-import contextlib
 import json
 import logging
 import time
@@ -11,7 +9,6 @@ from typing import Any
 
 import pytest
 
-from taskd.daemon import addresses as addresses_module
 from taskd.daemon.addresses import AddressPersister
 from taskd.transport.address_book import PERSIST_VERIFIED_S, AddressBook
 from taskd.transport.connection import monotonic
@@ -39,24 +36,14 @@ def load_limiter(path: Path) -> HandshakeLimiter:
     return mesh.handshake_limiter
 
 
-async def run_and_shut_down(addresses: AddressPersister) -> None:
-    """Start the save loop and cancel it, as on daemon shutdown."""
-    saver = asyncio.create_task(addresses.save_periodically())
-    await asyncio.sleep(0)
-    saver.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await saver
-
-
 async def test_restarted_scheduler_admits_known_workers_during_handshake_flood(tmp_path: Path) -> None:
     path = tmp_path / "addresses.json"
     handshake_limiter = load_limiter(path)
     handshake_limiter.on_hello("10.0.0.7", monotonic())
     handshake_limiter.on_hello("10.0.0.8", monotonic() - KNOWN_TTL_S - 1.0)
     handshake_limiter.on_hello("10.0.0.9", monotonic() - KNOWN_TTL_S - 1.0)
-    await run_and_shut_down(
-        AddressPersister(path, FakeAddressMesh("10.0.0.9", handshake_limiter=handshake_limiter))
-    )  # 10.0.0.9 connected long ago and is still connected.
+    # 10.0.0.9 connected long ago and is still connected.
+    AddressPersister(path, FakeAddressMesh("10.0.0.9", handshake_limiter=handshake_limiter)).close()
     assert path.stat().st_mode & 0o777 == 0o600
 
     now = monotonic()
@@ -67,30 +54,11 @@ async def test_restarted_scheduler_admits_known_workers_during_handshake_flood(t
     assert "unknown peers" in handshake_limiter.admit("10.0.0.8", now)
 
 
-async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(addresses_module, "SAVE_INTERVAL_S", 0.0)
-    is_saved = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    real_save = addresses_module.save_private
-
-    def save(path: Path, text: str, force: bool) -> None:
-        real_save(path, text, force)
-        loop.call_soon_threadsafe(is_saved.set)
-
-    monkeypatch.setattr(addresses_module, "save_private", save)
+async def test_addresses_are_saved_while_the_daemon_runs(tmp_path: Path) -> None:
     handshake_limiter = HandshakeLimiter(monotonic())
     handshake_limiter.on_hello("10.0.0.7", monotonic())
-    saver = asyncio.create_task(
-        AddressPersister(
-            tmp_path / "addresses.json", FakeAddressMesh(handshake_limiter=handshake_limiter)
-        ).save_periodically()
-    )
-    async with asyncio.timeout(20):
-        await is_saved.wait()
+    await AddressPersister(tmp_path / "addresses.json", FakeAddressMesh(handshake_limiter=handshake_limiter)).run_once()
     assert list(json.loads((tmp_path / "addresses.json").read_text())["hosts"]) == ["10.0.0.7"]
-    saver.cancel()
-    with contextlib.suppress(asyncio.CancelledError):
-        await saver
 
 
 def test_expired_and_excess_addresses_are_dropped(tmp_path: Path) -> None:
@@ -122,7 +90,7 @@ def test_unreadable_file_is_logged_and_ignored(tmp_path: Path, text: str, caplog
 async def test_failed_save_is_logged_and_not_fatal(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "addresses.json").mkdir()
     with caplog.at_level(logging.INFO, "taskd"):
-        await run_and_shut_down(AddressPersister(tmp_path / "addresses.json", FakeAddressMesh("10.0.0.1")))
+        AddressPersister(tmp_path / "addresses.json", FakeAddressMesh("10.0.0.1")).close()
     assert [it.message for it in caplog.records] == ["cannot write the known addresses file"]
 
 
@@ -131,7 +99,7 @@ async def test_restarted_worker_remembers_scheduler_addresses(tmp_path: Path) ->
     mesh = FakeAddressMesh()
     mesh.address_book.on_reached(1, "a" * 32, "10.0.0.1:7710", now)
     mesh.address_book.on_reached(2, "b" * 32, "10.0.0.2:7710", now - PERSIST_VERIFIED_S)
-    await run_and_shut_down(AddressPersister(path, mesh))
+    AddressPersister(path, mesh).close()
     restarted = FakeAddressMesh()
     AddressPersister(path, restarted).load()
     assert restarted.address_book.recent_addresses(now) == {1: "10.0.0.1:7710"}

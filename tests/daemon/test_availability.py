@@ -1,10 +1,8 @@
 """A worker pause expires automatically, and a corrupt pause file does not prevent startup."""
 
-import asyncio
 import time
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -24,16 +22,19 @@ def paused(path: Path, for_s: float) -> Availability:
 async def test_paused_worker_becomes_available_when_pause_expires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(closing_module, "CHECK_S", 0.01)
-    availability = paused(tmp_path / "pause.json", 0.2)
+    availability = paused(tmp_path / "pause.json", 3600)
     first = availability.apply_to(OFFER, ())
     assert (first.slots, first.capacity) == (0, OFFER.capacity)
     assert first.unavailable_reason.startswith("paused by alice until ")
-    events: asyncio.Queue[Any] = asyncio.Queue()
-    shell: Any = SimpleNamespace(post_event=events.put_nowait)
-    watching = asyncio.create_task(availability.watch(shell, lambda: availability.apply_to(OFFER, ())))
-    assert (await events.get()).offer == OFFER
-    watching.cancel()
+    events = []
+    shell = SimpleNamespace(post_event=events.append)
+    await availability.run_once(shell, lambda: availability.apply_to(OFFER, ()))
+    assert events == []
+
+    later_utc = time.time() + 3601
+    monkeypatch.setattr(time, "time", lambda: later_utc)
+    await availability.run_once(shell, lambda: availability.apply_to(OFFER, ()))
+    assert [event.offer for event in events] == [OFFER]
 
 
 async def test_corrupt_pause_file_is_ignored(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from types import SimpleNamespace
-from typing import cast
 
 import pytest
 from msgspec.structs import replace
@@ -16,15 +15,13 @@ from msgspec.structs import replace
 from taskd.config.settings import Config, NetworkSection
 from taskd.core.events import NewTask
 from taskd.core.tasks.spec import FilesSpec, TaskSpec
-from taskd.daemon import archive_deletion, file_port, file_server_monitor
+from taskd.daemon import archive_deletion, file_port
 from taskd.daemon.files import Files
-from taskd.daemon.shell import Shell
-from taskd.daemon.subscriptions import Subscriptions
 from taskd.errors import ConfigError, FilesMissing
 from taskd.fileserver.schedulers import FilesPort
 from taskd.protocol.messages import NodeInfo
 from taskd.transport.keyring import Keys
-from taskd.transport.mesh import Mesh, PeerView
+from taskd.transport.mesh import PeerView
 from tests.support.cluster import free_port
 from tests.support.file_nodes import KEY, Node, sha256_hex
 from tests.support.runner_harness import until
@@ -69,38 +66,33 @@ def test_nonlocal_listen_address_error_identifies_setting() -> None:
     assert caught.value.field == "network.listen"
 
 
-async def test_worker_probes_leader_file_port(files: Files, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_worker_probes_leader_file_port(files: Files, scale_time) -> None:
     """Tasks with files are dispatched only to workers that can fetch them. The probe must not start a process."""
-    monkeypatch.setattr(file_port, "PROBE_S", 0.0)
-    monkeypatch.setattr(file_server_monitor, "PEER_CHECK_S", 0.01)
+    scale_time(0)  # Every pass probes.
     leader = NodeInfo(2, "leader", ("scheduler",), b"s" * 16, 1, "1")
     peer = PeerView(leader, "127.0.0.1:7710", "", None, None, files.server.port)  # Points at this node's own port.
     peers = [peer]
-    shell, mesh = SimpleNamespace(leader=2, subscriptions=Subscriptions()), SimpleNamespace(peers=lambda: peers)
-    seen: asyncio.Queue[bool] = asyncio.Queue()
-    running = asyncio.create_task(
-        files.server.run(
-            cast("Shell", shell), cast("Mesh", mesh), lambda: seen.put_nowait(files.server.leader_probe.is_reachable)
-        )
-    )
-    async with asyncio.timeout(20):
-        assert await seen.get() is True
-        peers[:] = [replace(peer, files_port=free_port())]
-        assert await seen.get() is False
-    running.cancel()
+    shell, mesh = SimpleNamespace(leader=2), SimpleNamespace(peers=lambda: peers)
+    seen = []
+
+    def on_reachable() -> None:
+        seen.append(files.server.leader_probe.is_reachable)
+
+    await files.server.run_once(shell, mesh, on_reachable)
+    assert seen == [True]
+    peers[:] = [replace(peer, files_port=free_port())]
+    await files.server.run_once(shell, mesh, on_reachable)
+    assert seen == [True, False]
     assert not files.server.is_running
 
 
 async def test_worker_starts_file_server_eagerly(tmp_path: Path) -> None:
     node = NodeInfo(1, "lab", ("worker",), b"s" * 16, 1, "1")
     process = Files(tmp_path / "files", f"{tmp_path}/taskd.sock", Config(), node, None).server
-    shell = SimpleNamespace(leader=None, subscriptions=Subscriptions())
-    mesh = SimpleNamespace(peers=list, keyring=SimpleNamespace(keys=Keys(KEY)))
-    running = asyncio.create_task(process.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
     try:
-        await until(lambda: process.is_running)
+        process.start_eagerly(SimpleNamespace(keyring=SimpleNamespace(keys=Keys(KEY))))
+        assert process.is_running
     finally:
-        running.cancel()
         process.close()
 
 
@@ -111,18 +103,16 @@ async def test_archive_missing_on_standby_is_detected_after_standby_restart(
     replica.write_bytes(b"data")
     node = NodeInfo(2, "standby", ("scheduler",), b"s" * 16, 1, "1")
     peers = [PeerView(node, "127.0.0.1:7710", KEY.fingerprint, None, None, standby.port)]
-    shell = SimpleNamespace(leader=1, subscriptions=Subscriptions())
+    shell = SimpleNamespace(leader=1)
     mesh = SimpleNamespace(peers=lambda: peers, keyring=SimpleNamespace(keys=Keys(KEY)))
-    running = asyncio.create_task(files.server.run(cast("Shell", shell), cast("Mesh", mesh), lambda: None))
-    try:
-        await until(lambda: files.server._comparison is not None and files.server._comparison.cluster.schedulers)
-        assert files.server.replication_problems() == {}
-        replica.unlink()
-        peers[0] = replace(peers[0], node=replace(node, boot=2))
-        await until(files.server.replication_problems)
-        assert files.server.replication_problems()[2].startswith("standby is missing 1 archive")
-    finally:
-        running.cancel()
+    await files.server.run_once(shell, mesh, lambda: None)
+    await until(lambda: files.server._comparison is not None and files.server._comparison.cluster.schedulers)
+    assert files.server.replication_problems() == {}
+    replica.unlink()
+    peers[0] = replace(peers[0], node=replace(node, boot=2))
+    await files.server.run_once(shell, mesh, lambda: None)
+    await until(files.server.replication_problems)
+    assert files.server.replication_problems()[2].startswith("standby is missing 1 archive")
 
 
 async def test_one_user_cannot_exhaust_connections_for_input_file_replication(
@@ -145,15 +135,10 @@ async def test_one_user_cannot_exhaust_connections_for_input_file_replication(
     await many
 
 
-async def test_worker_prunes_long_unused_archives(
-    files: Files, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(archive_deletion, "PURGE_S", 0.001)
-    new, old = put(tmp_path, b"new", 0), put(tmp_path, b"old", MONTH_S)
-    pruning = asyncio.create_task(files.deletion.prune_cache_periodically())
-    await until(lambda: not (tmp_path / "files" / old).exists())
-    pruning.cancel()
-    await asyncio.gather(pruning, return_exceptions=True)
+async def test_worker_prunes_long_unused_archives(files: Files, tmp_path: Path) -> None:
+    new = put(tmp_path, b"new", 0)
+    put(tmp_path, b"old", MONTH_S)
+    await files.deletion.prune_cache_once()
     assert os.listdir(tmp_path / "files") == [new]
 
 

@@ -61,7 +61,7 @@ async def test_only_non_taskd_processes_using_much_gpu_memory_make_gpu_unavailab
         (1, "[N/A]", "[N/A]", "[N/A]"): "an unknown program",
     }.items():
         smi.processes(*harmless, process)
-        await monitor.refresh()
+        await monitor.run_once()
         assert monitor.usage() == (
             GpuUsage("0", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=False),
             GpuUsage("1", "GeForce-RTX-4090", 24564 << 20, 1200 << 20, 0.35, is_used_outside=True),
@@ -74,10 +74,10 @@ async def test_only_non_taskd_processes_using_much_gpu_memory_make_gpu_unavailab
         "kill -KILL $PPID",
     ):  # If a query fails, the last good result still applies.
         smi.before(script)
-        await monitor.refresh()
+        await monitor.run_once()
         assert (devices.unoffered_amount, len(monitor.inventory.problems())) == (1000, 1)
     smi.reset()
-    await monitor.refresh()
+    await monitor.run_once()
     assert (devices.unoffered_amount, monitor.inventory.problems()) == (0, [])
 
 
@@ -85,7 +85,7 @@ async def test_small_process_makes_exclusive_mode_gpu_unavailable(supervisor: Su
     monitor, _ = make_monitor(supervisor)
     smi.gpus(RTX, RTX, compute_mode="Exclusive_Process")
     smi.processes((0, os.getpid(), 74, "python"), (1, os.getpid(), 30, "nvidia-cuda-mps-server"))
-    await monitor.refresh()
+    await monitor.run_once()
     assert monitor.inventory.gpu_set().excluded == {"0"}
 
 
@@ -94,9 +94,9 @@ async def test_dead_process_makes_gpu_unavailable_only_if_its_gpu_memory_stays_a
 ) -> None:
     monitor, devices = make_monitor(supervisor)
     smi.processes((0, NO_SUCH_PID, 9000, "[Not Found]"))
-    await monitor.refresh()
+    await monitor.run_once()
     assert devices.unoffered_amount == 0
-    await monitor.refresh()
+    await monitor.run_once()
     assert devices.unoffered_amount == (1000 if is_in_host_pid_namespace() else 0)
 
 
@@ -118,7 +118,7 @@ async def test_hung_nvidia_smi_is_killed(supervisor: SupervisorClient, smi: Nvid
     smi.before("")
     monitor, _ = make_monitor(supervisor)
     while not monitor.usage():  # The supervisor starts a new query only after the previous process has exited.
-        await monitor.refresh()
+        await monitor.run_once()
 
 
 async def test_concurrent_gpu_queries_share_one_nvidia_smi_run_and_all_get_responses(

@@ -19,7 +19,9 @@ from tests.support.fake_service import FakeService
 WAIT_S = 20.0  # Never reached, unless something is broken.
 
 
-async def test_broken_certificate_is_logged_once_and_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_broken_certificate_is_logged_once_and_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scale_time
+) -> None:
     lines: asyncio.Queue[str] = asyncio.Queue()
     attempts: asyncio.Queue[None] = asyncio.Queue()
 
@@ -28,7 +30,7 @@ async def test_broken_certificate_is_logged_once_and_retried(tmp_path: Path, mon
             lines.put_nowait(f"{text}: {fields['reason']}")
 
     monkeypatch.setattr(https_module, "log", log)
-    monkeypatch.setattr(https_module, "RETRY_S", 0.001)
+    scale_time(0.001)
     other = socket.create_server(("127.0.0.1", 0))
     address = f"127.0.0.1:{other.getsockname()[1]}"
     (tmp_path / "taskd.toml").write_text(f'[node]\nkey_file = "{tmp_path}/key"\n[api]\nlisten = ["{address}"]\n')

@@ -141,8 +141,8 @@ async def test_resent_long_poll_request_waits_only_for_remaining_time(cluster: C
     assert 0 < second_s < first_s == 30
 
 
-async def test_same_leader_is_retried_after_transient_errors(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(relay_module, "BACKOFF_INITIAL_S", 0.001)
+async def test_same_leader_is_retried_after_transient_errors(cluster: Cluster, scale_time) -> None:
+    scale_time(0.01)
     cluster.responses[ONE] = [NOT_LEADING, PeerLost(), NOT_LEADING, DONE]
     assert await cluster.relay.forward(SUBMIT) is DONE
     assert cluster.order == [ONE] * 4

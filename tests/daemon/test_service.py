@@ -518,7 +518,7 @@ async def test_full_disk_rejects_new_tasks_but_acknowledges_already_stored_ones(
     harness.lead()
     harness.add_worker()
     harness.store.free = 0
-    harness.service.check_free_space()
+    await harness.service.check_disk_once()
     harness.store.tasks = {row(1).id: row(1)}
     harness.shell.latest_id = (1).to_bytes(16)
     assert (await harness.service.api.tasks.submit(new_tasks(1))).known == {row(1).id}
@@ -528,7 +528,7 @@ async def test_full_disk_rejects_new_tasks_but_acknowledges_already_stored_ones(
     assert full in harness.service.status().reason
     assert harness.service.status().refuses == f"new tasks are refused: {full}"
     harness.store.free = 1 << 40
-    harness.service.check_free_space()
+    await harness.service.check_disk_once()
     assert [event for event in harness.events if isinstance(event, ev.SpaceChanged)] == [
         ev.SpaceChanged(True), ev.SpaceChanged(False)
     ]  # fmt: skip
@@ -544,7 +544,7 @@ async def test_full_disk_rejects_large_submission_even_if_first_batch_is_already
     harness.store.tasks = {row(number).id: row(number) for number in range(1, 61)}
     harness.shell.latest_id = (60).to_bytes(16)
     harness.store.free = 0
-    harness.service.check_free_space()
+    await harness.service.check_disk_once()
     with pytest.raises(DiskFull):
         await harness.service.api.tasks.submit(new_tasks(*range(1, 151)))
 

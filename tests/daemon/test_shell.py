@@ -141,10 +141,8 @@ async def test_cancelled_client_call_is_cleaned_up(head: Shell, store: FakeStore
     assert not head.exited.done()
 
 
-async def test_commit_is_retried_while_disk_is_full(
-    head: Shell, store: FakeStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(shell_module, "COMMIT_RETRY_S", 0.001)
+async def test_commit_is_retried_while_disk_is_full(head: Shell, store: FakeStore, scale_time) -> None:
+    scale_time(0.01)
     store.is_held = True
     pending = asyncio.ensure_future(head.call(submitted(1)))
     await until(lambda: store.commits[-1][0].inserted)
@@ -256,7 +254,6 @@ async def test_pause_between_clock_reads_is_not_a_clock_change(head: Shell, monk
 
 
 async def test_clock_is_polled_periodically(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real_time = time.time
     monkeypatch.setattr(shell_module.time, "time", lambda: real_time() - 3600.0)
     before_s = head.utc()
@@ -294,11 +291,11 @@ async def test_event_loop_stall_is_reported_to_state_machine_before_other_events
 
 async def test_event_loop_stall_is_detected_on_idle_node(head: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     events = record_events(head, monkeypatch)
-    monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
     real = shell_module.monotonic
     head._alive_at = real()
     monkeypatch.setattr(shell_module, "monotonic", lambda: real() + 5.0)
-    await until(lambda: any(isinstance(event, ev.Stalled) for event in events))
+    await head.check_clock_once()
+    assert any(isinstance(event, ev.Stalled) for event in events)
 
 
 async def test_slow_startup_is_not_reported_as_event_loop_stall(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -324,9 +321,7 @@ async def test_disconnect_effect_disconnects_peer(head: Shell, monkeypatch: pyte
     assert disconnects == [(7, "it lies")]
 
 
-async def test_highest_task_id_is_updated_by_inserted_rows_but_not_by_updated_rows(
-    head: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_highest_task_id_is_updated_by_inserted_rows_but_not_by_updated_rows(head: Shell) -> None:
     def row(number: int) -> msg.TaskRow:
         return msg.TaskRow(number.to_bytes(16), 3, 0, "q", "t", "", "", 1.0, 1.0, 0.0, 1, 2, 3, 4, b"", b"")
 
@@ -378,19 +373,16 @@ async def test_journal_failure_is_logged_once_and_work_continues(
     assert messages == ["the journal cannot be written", "the journal can be written again"]
 
 
-async def test_task_outcomes_unacknowledged_by_leader_are_fsynced_to_worker_journal(
-    worker: Shell, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_task_outcomes_unacknowledged_by_leader_are_fsynced_to_worker_journal(worker: Shell, scale_time) -> None:
     assert isinstance(worker.journal, FakeJournal)
     assert isinstance(worker.runner, FakeRunner)
     runner = worker.runner
-    monkeypatch.setattr(shell_module, "CLOCK_CHECK_S", 0.001)
-    monkeypatch.setattr(shell_module, "JOURNAL_SYNC_S", 0.0)
+    scale_time(0)
     worker.post_event(run_event(1))
     await until(lambda: runner.started)
     key = runner.started[0].key
     worker.post_event(ev.Progressed([], [msg.AttemptEnded(key, 0, 1.0, 2.0, b"")]))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(10):  # The shell's own pass, so that this also shows that it is scheduled.
         await worker.journal.syncs.get()
 
 

@@ -109,10 +109,10 @@ Pair = tuple[StoringScheduler, StoringScheduler]
 
 
 @pytest.fixture
-async def pair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Pair]:
+async def pair(tmp_path: Path, scale_time) -> AsyncIterator[Pair]:
     """A leader and its standby, with the five-minute grace period disabled."""
-    monkeypatch.setattr(snapshot_pruning, "UNUSED_S", 0.0)
     schedulers = StoringScheduler(tmp_path, 1), StoringScheduler(tmp_path, 2)
+    scale_time(0)  # The file servers have been forked, and keep the real time scale.
     for scheduler in schedulers:
         scheduler.node.send_cluster_state(schedulers[0].node, schedulers[0].node, schedulers[1].node)
     for scheduler in schedulers:
@@ -135,14 +135,14 @@ async def test_each_scheduler_retains_snapshots_its_database_may_need(pair: Pair
     assert (await leader.prune(), await standby.prune()) == (b"cde", b"bcde")
 
 
-async def test_snapshot_is_retained_for_five_minutes_after_use(pair: Pair, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_snapshot_is_retained_for_five_minutes_after_use(pair: Pair, scale_time) -> None:
     leader, _ = pair
     training = Training(1, leader)
     training.save(b"a", b"b", b"c", b"d")
     await leader.commit_rows(training)
-    with monkeypatch.context() as patch:
-        patch.setattr(snapshot_pruning, "UNUSED_S", 300.0)
-        assert await leader.prune() == b"abcd"
+    scale_time(1)
+    assert await leader.prune() == b"abcd"
+    scale_time(0)
     Training(2, leader).save(b"a")
     assert await leader.prune(rounds=1) == b"acd"
 

@@ -107,21 +107,25 @@ async def test_daemon_waiting_for_key_reports_ready_and_pings_watchdog(tmp_path:
     assert messages == ["READY=1\nSTATUS=waiting for the cluster key", "WATCHDOG=1", "WATCHDOG=1"]
 
 
-async def test_status_is_sent_only_on_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager_module, "STATUS_S", 0.001)
+async def test_status_is_sent_only_on_change(tmp_path: Path) -> None:
     source = FakeStatusSource()
-    async with running_reporter(tmp_path, source, FakeHealthCheck()) as (_, listener):
-        await listener.receive_until("WATCHDOG")
-        assert set(await listener.receive_until("WATCHDOG")) == {"WATCHDOG=1"}
+    listener = Listener(tmp_path / "notify")
+    reporter = SystemdReporter(Notifier({"NOTIFY_SOCKET": str(tmp_path / "notify")}), source, FakeHealthCheck(), None)
+    with listener.channel:
+        await reporter.report_status_once()
+        await reporter.report_status_once()
         source.view = view(workers=1)
-        messages = await listener.receive_until("STATUS")
-        assert messages[-1] == "STATUS=scheduler: leads; 1 worker, 3 tasks running, 120 waiting"
+        await reporter.report_status_once()
+        assert [await listener.receive(), await listener.receive()] == [
+            "STATUS=scheduler: leads; 2 workers, 3 tasks running, 120 waiting",
+            "STATUS=scheduler: leads; 1 worker, 3 tasks running, 120 waiting",
+        ]
 
 
 async def test_watchdog_is_not_pinged_while_health_check_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scale_time, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(manager_module, "UNHEALTHY_POLL_S", 0.001)
+    scale_time(0.1)
     caplog.set_level(logging.INFO, "taskd")
     health = FakeHealthCheck()
     checked = asyncio.Event()

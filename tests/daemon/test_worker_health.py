@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -22,20 +22,16 @@ from tests.support.runner_harness import CommandHarness, new_key, until
 
 
 @pytest.fixture(autouse=True)
-def _short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("CHECK_S", "RETRY_S", "RECOVERY_S"):
-        monkeypatch.setattr(health, name, 0.02)
-    monkeypatch.setattr(health, "CHECK_WAIT_S", 60.0)
+def _patient_checks(monkeypatch: pytest.MonkeyPatch, scale_time) -> None:
+    scale_time(0)
+    monkeypatch.setattr(health, "CHECK_WAIT_S", 60.0)  # Each pass gets fresh results, even on a busy machine.
 
 
 @asynccontextmanager
 async def monitored_health(home: Path, directory: Path, ended: list[AttemptEnded]) -> AsyncIterator[WorkerHealth]:
     async with CommandHarness(home) as harness:
-        health = WorkerHealth([directory], harness.supervisor, ended.extend)
-        watching = asyncio.create_task(health.watch(lambda: None))
-        yield health
-        watching.cancel()
-        await asyncio.wait([watching])
+        with closing(WorkerHealth([directory], harness.supervisor, ended.extend)) as health:
+            yield health
 
 
 async def test_worker_with_disk_failure_rejects_attempts_until_disk_is_fixed(tmp_path: Path) -> None:
@@ -46,12 +42,14 @@ async def test_worker_with_disk_failure_rejects_attempts_until_disk_is_fixed(tmp
         assert health.defer_start_failures([spawn_failed(new_key(), error_info(MACHINE_ERROR, "no space")), other]) == [
             other
         ]
-        await until(lambda: bool(ended))
+        assert health.check_requested.is_set()
+        await health.run_once(lambda: None)
         assert ended[0].outcome == Outcome.RETURNED
         assert health.unavailable_reason == "out of order: a disk is full or does not work"
         assert [(problem.kind, problem.subject) for problem in health.problems()] == [("disk", str(missing))]
         missing.mkdir()
-        await until(lambda: not health.problems())
+        await health.run_once(lambda: None)
+        assert health.problems() == []
 
 
 async def test_attempt_that_fails_to_spawn_is_requeued_without_marking_worker_unhealthy(tmp_path: Path) -> None:
@@ -59,7 +57,8 @@ async def test_attempt_that_fails_to_spawn_is_requeued_without_marking_worker_un
     ended: list[AttemptEnded] = []
     async with monitored_health(tmp_path, tmp_path, ended) as health:
         assert health.defer_start_failures([attempt]) == []
-        await until(lambda: bool(ended))
+        assert health.check_requested.is_set()
+        await health.run_once(lambda: None)
         assert [it.outcome for it in ended] == [Outcome.RETURNED]
         assert health.problems() == []
 

@@ -1,7 +1,6 @@
 """Tests for discovery: address selection, and mDNS peers that find each other over loopback."""
 
 import asyncio
-import math
 import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
@@ -9,6 +8,7 @@ from typing import Any
 
 import ifaddr
 import pytest
+from zeroconf.asyncio import AsyncZeroconf
 
 from taskd import discovery as discovery_module
 from taskd.cli.commands.doctor_machine import MDNS_LISTEN_S
@@ -164,14 +164,11 @@ async def test_another_local_process_discovers_daemon() -> None:
         assert await asyncio.to_thread(detect_schedulers, ["127.0.0.1"], MDNS_LISTEN_S)
 
 
-async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_queries_are_repeated(scale_time) -> None:
     """The mDNS library queries only for its first 14 s, so it would miss a link that comes up later. Each round reports
     the known schedulers again.
     """
-    monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.01)
-    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 1e9)
-    # A round sends its first query after up to 0.12 s.
-    monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.2)
+    scale_time(0.2 / discovery_module.LEADERLESS_QUERY_INTERVAL_S)  # A round sends its first query within 0.12 s.
     fingerprint = "00000000000000bb"
     mesh, log = FakeMesh(), Log()
     async with (
@@ -183,16 +180,14 @@ async def test_discovery_queries_are_repeated(monkeypatch: pytest.MonkeyPatch) -
             assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
 
 
-async def test_discovery_works_if_query_is_due_before_mdns_sockets_are_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_discovery_works_if_query_is_due_before_mdns_sockets_are_ready(scale_time) -> None:
     """The second round of queries is due before the mDNS library has set up its sockets."""
-    monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.0)
-    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", math.nan)  # No count exceeds it.
-    monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.0)
+    scale_time(0)
     fingerprint = "00000000000000ee"
     mesh, log = FakeMesh(), Log()
     async with asyncio.timeout(WAIT_S), discovering(WORKER, mesh, fingerprint, log):
         await run_loop_iterations(3)
-        monkeypatch.undo()
+        scale_time(1)
         async with discovering(SCHEDULER, FakeMesh(7711), fingerprint, log):
             assert await mesh.address_book.get() == (1, ["127.0.0.1:7711"])
 
@@ -217,8 +212,8 @@ async def test_scheduler_restarted_on_another_port_is_discovered() -> None:
             assert await mesh.address_book.get() == (1, ["127.0.0.1:7712"])
 
 
-async def test_mdns_failures_are_logged_once_and_not_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(discovery_module, "RESCAN_S", 0.001)
+async def test_mdns_failures_are_logged_once_and_not_fatal(monkeypatch: pytest.MonkeyPatch, scale_time) -> None:
+    scale_time(0.0001)
     tries = 0
 
     class Broken:
@@ -227,7 +222,7 @@ async def test_mdns_failures_are_logged_once_and_not_fatal(monkeypatch: pytest.M
             tries += 1
             if tries < 5:
                 raise OSError(19, "No such device")
-            monkeypatch.undo()
+            monkeypatch.setattr(discovery_module, "AsyncZeroconf", AsyncZeroconf)
             raise OSError(98, "Address already in use")
 
     monkeypatch.setattr(discovery_module, "AsyncZeroconf", Broken)
@@ -276,11 +271,9 @@ async def test_cluster_with_same_key_and_other_name_is_not_dialed() -> None:
 
 @pytest.mark.parametrize(("logged_max", "expected"), [(16, 3), (2, 2)])
 async def test_announced_addresses_outside_lan_are_logged_once_and_up_to_a_limit(
-    monkeypatch: pytest.MonkeyPatch, logged_max: int, expected: int
+    monkeypatch: pytest.MonkeyPatch, scale_time, logged_max: int, expected: int
 ) -> None:
-    monkeypatch.setattr(discovery_module, "FLOOD_CHECK_S", 0.01)
-    monkeypatch.setattr(discovery_module, "RECORDS_PER_S_MAX", 1e9)
-    monkeypatch.setattr(discovery_module, "LEADERLESS_QUERY_INTERVAL_S", 0.0)
+    scale_time(0.2 / discovery_module.LEADERLESS_QUERY_INTERVAL_S)
     monkeypatch.setattr(discovery_module, "IGNORED_LOGGED_MAX", logged_max)
     fingerprint = "00000000000000dd"
     campus = FakeMesh(7711, ("127.0.0.1", "131.159.1.1", "131.159.1.2", "131.159.1.3"))

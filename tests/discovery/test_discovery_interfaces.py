@@ -33,7 +33,8 @@ def has_leader():
     print("listening")
     return False
 
-discovery.FLOOD_CHECK_S = discovery.RESCAN_S = 0.2
+from taskd.util.system import time_scale
+time_scale.factor, time_scale.floor_s = 0.2 / discovery.RESCAN_S, 0.2
 number = int(sys.argv[1])
 node = NodeInfo(number, "node", (sys.argv[2],), bytes([number]) * 16, 1, "1.0")
 log = lambda *words, **fields: print(*words, fields)

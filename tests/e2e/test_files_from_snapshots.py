@@ -14,6 +14,7 @@ from taskd.client import Client
 from tests.support.cluster import Cluster, eventually, supervisor_pid
 from tests.support.replicas import wipe
 from tests.support.runner_harness import descendants
+from tests.support.timing import scaled_time
 
 
 def test_files_of_lost_tasks_are_fetched_from_snapshots(
@@ -21,7 +22,7 @@ def test_files_of_lost_tasks_are_fetched_from_snapshots(
 ) -> None:
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
-    fresh.env = {**fresh.env, "ALTERED_COPY_S": "1", "TASKD_WORKER_SLOTS": "3", "TASKD_SCHEDULER_WORKER_GRACE_S": "0"}
+    fresh.env = {**fresh.env, **scaled_time(1 / 60), "TASKD_WORKER_SLOTS": "3", "TASKD_SCHEDULER_WORKER_GRACE_S": "0"}
     head, worker = fresh.start().daemons
     monkeypatch.setenv("TASKD_SOCKET", str(head.socket))
     options = ["--resume", "--on-lost", "fail", "--shell"]

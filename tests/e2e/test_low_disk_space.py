@@ -14,11 +14,16 @@ import pytest
 
 from taskd.client import ApiError, Client
 from taskd.client.files import archives
+from taskd.daemon.archive_retention import ArchiveRetention
+from taskd.daemon.worker.evictor import Evictor
+from taskd.daemon.worker.unpacked_data import UnpackedData
 from taskd.files.eviction import target_free_bytes
+from taskd.fileserver.eviction import StoreEvictor
 from tests.support.cli_subprocess import taskd
 from tests.support.cluster import Cluster, Daemon, eventually
 from tests.support.file_server_pid import find_file_server_pid
 from tests.support.https_cluster import access_file_of, https_cluster
+from tests.support.passes import run_pass, steppable
 from tests.support.small_disk import fill_disk
 
 MIB = 1 << 20
@@ -39,6 +44,10 @@ class TwoUsers(NamedTuple):
         """Simulate another program filling the disk until `size_bytes` are free."""
         with open(self.disk / "other", "ab") as file:
             os.posix_fallocate(file.fileno(), file.tell(), shutil.disk_usage(self.disk).free - size_bytes)
+
+    def evict(self) -> None:
+        """Let the worker choose what to evict. The supervisor frees the space of directories shortly afterwards."""
+        run_pass(self.cluster.daemons[1], Evictor.run_once)
 
     def view(self, task_id: str) -> str:
         return str(self.cluster.head.ok("GET", f"/v1/tasks/{task_id}"))
@@ -99,7 +108,7 @@ def two_users(directory: Path, tmpfs_options: str, files_max: str = "1GiB") -> I
 
 @contextmanager
 def both_roles(directory: Path, **env: str) -> Iterator[tuple[Daemon, Client]]:
-    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB", **env}
+    env = {"TASKD_NETWORK_MDNS": "false", "TASKD_SCHEDULER_FREE_DISK_MIN_BYTES": "24MiB", **steppable(), **env}
     with mounted(directory / "both", SMALL), closing(Cluster(directory)) as cluster:
         node = cluster.add("both", "scheduler,worker", env=env).start()
         with Client(node.socket, fetch=["out"]) as client:
@@ -130,22 +139,25 @@ def test_worker_evicts_caches_first_then_files_of_user_with_highest_disk_usage(t
         for name in ("sent", "set"):
             Path(name).write_bytes(os.urandom(10 * MIB))
         lab.bob.submit_command("true", send=["sent"], data=["set"]).result()
+        run_pass(lab.cluster.daemons[1], UnpackedData.run_once)
         # The scratch directory is deleted, and so is the archive of the unpacked data.
         eventually(lambda: shutil.disk_usage(lab.disk).used < used_bytes + 22 * MIB)
         assert len(lab.caches()) == 2
 
         lab.leave_free(threshold - 15 * MIB)
+        lab.evict()
         eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
         assert (lab.caches(), list(large.leftover_files())) == ([], ["large"])
 
         lab.leave_free(threshold - 15 * MIB)
+        lab.evict()
         eventually(lambda: shutil.disk_usage(lab.disk).free >= threshold)
         with pytest.raises(ApiError, match="when it is low on disk space"):
             large.leftover_files()
 
         lab.leave_free(threshold - 5 * MIB)  # Deleting the rest would not help.
         lab.bob.submit_command("true", send=["sent"]).result()
-        eventually(lambda: not lab.caches(), 30)
+        eventually(lambda: not lab.caches(), 30)  # Without `evict`, to show that the evictor also runs by itself.
         assert (list(overnight.leftover_files()), overnight.output()) == (["model"], OVERNIGHT_OUTPUT)
 
 
@@ -158,7 +170,8 @@ def test_eviction_counts_both_output_logs_and_task_directories_toward_user_disk_
         newer = lab.bob.submit_command("fallocate -l 10M model")
         newer.result()
         lab.leave_free(35 * MIB)
-        eventually(lambda: not list(lab.disk.glob("worker/output/*")))
+        lab.evict()
+        assert not list(lab.disk.glob("worker/output/*"))
         assert overnight.leftover_files().keys() == newer.leftover_files().keys() == {"model"}
 
 
@@ -187,6 +200,7 @@ def test_result_that_failed_to_upload_is_not_evicted_from_worker(tmp_path: Path)
         assert final_state(lab.cluster.head, failed_upload.id) == "failed"
         lab.bob.submit_command("fallocate -l 20M other").result()
         lab.leave_free(30 * MIB)
+        lab.evict()
         eventually(lambda: shutil.disk_usage(lab.disk).free >= 40 * MIB)
         assert list(failed_upload.leftover_files()) == ["out"]
         assert final_state(lab.cluster.head, lab.bob.submit_command("yes >f", retries=0).id) == "failed"
@@ -347,10 +361,12 @@ def test_pending_retry_protects_directory_whose_snapshot_was_evicted(
             newest.cancel()
         eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
         client.submit_command("head -c 20M /dev/urandom >out; fallocate -l 15M newer").result(60)
-        eventually(lambda: "their space was needed" in taskd(f"show {newest.id}").stdout, 30)
+        run_pass(node, StoreEvictor.run_once)
+        assert "their space was needed" in taskd(f"show {newest.id}").stdout
 
         retry = training.retry()
         run_or_skip("fallocate", "-l", str(shutil.disk_usage(node.home).free - 35 * MIB), node.home / "other")
+        run_pass(node, Evictor.run_once)
         eventually(lambda: shutil.disk_usage(node.home).free >= 40 * MIB, 30)
         assert list(training.leftover_files()) == ["state"]
         taskd("queue resume long")
@@ -376,8 +392,8 @@ def test_expired_results_are_evicted_after_worker_caches_when_both_share_disk(
         old = client.submit_command("head -c 40M /dev/urandom >out", data=["set"])
         old.result()
         eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
-        # unlink removes the data archive's name before it frees the 20 MiB. The cache, result and reserves use 90 MiB.
-        eventually(lambda: shutil.disk_usage(node.home).used < 100 * MIB)
+        run_pass(node, ArchiveRetention.purge_once)  # The purge that deleted the data archive has then freed its space.
+        assert shutil.disk_usage(node.home).used < 100 * MIB  # The cache, result and reserves use 90 MiB.
         assert list(node.home.glob("worker/*/data-*/"))
         run_until_space_is_reclaimed()
         assert not list(node.home.glob("worker/*/data-*/"))

@@ -5,10 +5,11 @@ from typing import Any
 
 import pytest
 
-from tests.support.cluster import Daemon, eventually
+from tests.support.cluster import eventually
 from tests.support.other_user import as_other_user
 from tests.support.replicas import replicas
 from tests.support.runner_harness import traversable_directory
+from tests.support.timing import scaled_time
 
 # Records each start and stop in its checkpoint. $1 is the directory of marker files shared with the test.
 TRAINING = """
@@ -19,7 +20,7 @@ until [ -e $1/may-end ]; do sleep 0.2; done
 echo "\\"$(cat ckpt)\\"" >$TASKD_RESULT_FILE
 """
 SETTINGS = {
-    "ALTERED_PREEMPTION_S": "2",
+    **scaled_time(1 / 200),
     "TASKD_SCHEDULER_PREEMPTION": "true",
     "TASKD_WORKER_GPUS": "4",
     "TASKD_WORKER_SLOTS": "8",
@@ -30,11 +31,7 @@ SETTINGS = {
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="acting as a second user requires root")
 @pytest.mark.parametrize("step", ["waiting", "saving", "saved", "running"])
-def test_one_sweep_task_is_preempted_for_second_user_and_resumes_despite_leader_crash(
-    step: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Daemon, "module", "tests.e2e.altered")
-    monkeypatch.setattr(Daemon, "is_forked", False)
+def test_one_sweep_task_is_preempted_for_second_user_and_resumes_despite_leader_crash(step: str) -> None:
     with traversable_directory() as directory, replicas(directory, 2, 1, env=SETTINGS) as cluster:
         leader, standby = cluster.schedulers
         standby.home.chmod(0o755)

@@ -18,6 +18,7 @@ from taskd.transport.tls import SchedulerKey
 from tests.support.cluster import Cluster, Daemon, Events, eventually, free_port
 from tests.support.problems import assert_clears, assert_healthy, assert_shown, problems_of
 from tests.support.replicas import replicas
+from tests.support.timing import scaled_time
 
 NO_MDNS = {"TASKD_NETWORK_MDNS": "false"}
 YEAR_S = 365 * 86_400
@@ -115,9 +116,8 @@ def test_lost_worker_is_reported(fresh: Cluster) -> None:
     assert head.ok("GET", "/v1/cluster")["problems"] == [], "a stopped worker must not be reported immediately"
 
 
-@pytest.mark.usefixtures("altered")
 def test_stopped_worker_is_reported_unless_paused_drained_or_off_hours(tmp_path: Path) -> None:
-    with replicas(tmp_path, 2, 0, env={"ALTERED_STOPPED_S": "1"}) as lab:
+    with replicas(tmp_path, 2, 0, env=scaled_time(1 / 600)) as lab:
         leader, standby = lab.schedulers
         joins = [word for address in lab.addresses for word in ("--join", address)]
         other_day = f"{datetime.now() + timedelta(days=3):%a}"
@@ -189,7 +189,7 @@ def test_cluster_key_mismatch_is_reported(fresh: Cluster, tmp_path: Path) -> Non
 
 @pytest.mark.usefixtures("altered")
 @pytest.mark.parametrize(
-    ("variable", "words"), [("ALTERED_VERSION", "runs version 1, but"), ("ALTERED_PROTOCOL", "speaks version 1 of")]
+    ("variable", "words"), [("FAKE_VERSION", "runs version 1, but"), ("FAKE_PROTOCOL", "speaks version 1 of")]
 )
 def test_version_mismatch_is_reported(fresh: Cluster, variable: str, words: str) -> None:
     head, address = start_head(fresh)
@@ -221,7 +221,7 @@ def test_clock_jump_and_stalled_schedule_are_reported(fresh: Cluster, tmp_path: 
         (tmp_path / "new").rename(tmp_path / "clock")
 
     set_clock(0)
-    head, _ = start_head(fresh, {"ALTERED_CLOCK": str(tmp_path / "clock")})
+    head, _ = start_head(fresh, {"FAKE_CLOCK": str(tmp_path / "clock")})
     schedule = {"every": 2, "tasks": {"argv": ["true"]}}
     due_utc = head.ok("PUT", "/v1/schedules/tick", schedule)["next"]
     set_clock(YEAR_S)
@@ -263,7 +263,7 @@ def test_parent_child_slot_deadlock_is_reported(fresh: Cluster) -> None:
 @pytest.mark.timeout(240)
 def test_task_stuck_despite_free_slot_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh)
-    worker = add_worker(fresh, address).start(env={"ALTERED_RUN_QUEUE": "stuck"})
+    worker = add_worker(fresh, address).start(env={"STUCK_RUN_QUEUE": "stuck"})
     head.submit({"argv": ["true"], "constraints": ["node=lab2"]})
     assert_shown(head, "no_progress", "does not start, although this worker has a free slot")
     worker.stop()
@@ -297,16 +297,15 @@ def test_status_reports_worker_from_another_cluster_and_that_no_worker_is_connec
 def test_worker_clock_skew_is_reported(fresh: Cluster, tmp_path: Path) -> None:
     (tmp_path / "clock").write_text("120")
     head, address = start_head(fresh)
-    worker = add_worker(fresh, address).start(env={"ALTERED_CLOCK": str(tmp_path / "clock")})
+    worker = add_worker(fresh, address).start(env={"FAKE_CLOCK": str(tmp_path / "clock")})
     assert_shown(head, "clock_offset", "the clock is 2m ahead of that of head")
     worker.stop()
     worker.start()
     assert_healthy(head)
 
 
-@pytest.mark.usefixtures("altered")
 def test_status_reports_slot_kept_idle_by_reservation_for_large_task(fresh: Cluster) -> None:
-    head, _ = start_head(fresh, {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2", "ALTERED_IDLE_S": "3"})
+    head, _ = start_head(fresh, {"TASKD_WORKER_SLOTS": "2", "TASKD_WORKER_CPUS": "2", **scaled_time(1 / 200)})
     (endless,) = head.submit({"argv": ["sleep", "infinity"]})
     eventually(lambda: head.ok("GET", f"/v1/tasks/{endless}")["state"] == "running")
     waiting = head.submit({"argv": ["true"], "cpus": 2, "priority": 1}, {"argv": ["true"]})

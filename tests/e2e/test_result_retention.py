@@ -13,9 +13,11 @@ import pytest
 
 from taskd.client import Client
 from taskd.core.tasks.arrays import array_task_index, is_array_task
+from taskd.fileserver.eviction import StoreEvictor
 from tests.support.cli_subprocess import taskd
 from tests.support.cluster import Daemon, eventually
 from tests.support.https_cluster import access_file_of, https_cluster
+from tests.support.passes import run_pass, steppable
 from tests.support.replicas import Replicas, store_of
 
 pytestmark = pytest.mark.timeout(300)
@@ -33,7 +35,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     with closing(Replicas(tmp_path)) as cluster:
 
         def start_cluster(schedulers: int, **env: str) -> Replicas:
-            cluster.build(schedulers, 1, env)
+            cluster.build(schedulers, 1, steppable() | env)
             monkeypatch.setenv("TASKD_SOCKET", str(cluster.head.socket))
             return cluster
 
@@ -84,8 +86,8 @@ def test_snapshot_is_evicted_before_older_result_and_retry_resumes_from_worker_d
     taskd("run --name training --resume --retries 0 --shell", COUNT_RUNS_SCRIPT, code=1)
     wait_until_all_evictable(cluster.head)
     produce_result("large", "6M")
-    # The evictor polls for retired archives, so it may see these only after the upload.
-    eventually(lambda: statuses("training") == {"state": "evicted"}, WAIT_S)
+    run_pass(cluster.head, StoreEvictor.run_once)
+    assert statuses("training") == {"state": "evicted"}
     assert statuses("model") == {"returned": "stored"}
     taskd("clean large")
     assert "from the beginning" not in taskd("retry training --wait", code=1).stderr
@@ -223,7 +225,8 @@ def test_task_needing_evicted_files_waits_for_offline_scheduler_that_may_have_re
     (state,) = cluster.workers[0].home.glob("**/work/state")
     shutil.rmtree(state.parent.parent)
     produce_result("large", "6500K")
-    eventually(lambda: statuses("model") == {"returned": "evicted"}, WAIT_S)
+    run_pass(first, StoreEvictor.run_once)
+    assert statuses("model") == {"returned": "evicted"}
     assert statuses("training") == {"state": "evicted"}
     taskd("clean large")
     assert "taskd clean" in taskd("submit --after large --after-files -- true", code=1).stderr

@@ -16,7 +16,7 @@ from tests.support.problems import assert_healthy, assert_in_status, assert_show
 
 pytestmark = pytest.mark.timeout(300)
 
-NEWER = {"ALTERED_PROTOCOL": str(PROTOCOL_VERSION + 1), "ALTERED_VERSION": "9.0.0"}
+NEWER = {"FAKE_PROTOCOL": str(PROTOCOL_VERSION + 1), "FAKE_VERSION": "9.0.0"}
 SETTINGS = {
     "TASKD_NETWORK_MDNS": "false",
     "TASKD_WORKER_SLOTS": "3",

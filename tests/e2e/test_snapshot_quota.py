@@ -9,10 +9,13 @@ import pytest
 
 from taskd.cli.main import run as taskd
 from taskd.client import Client, Handle
+from taskd.daemon.archive_retention import ArchiveRetention
 from taskd.fileserver.blob_store import NAME
 from taskd.transport.keyring import load_keys
 from tests.support.cluster import Daemon, eventually
+from tests.support.passes import held, steppable
 from tests.support.replicas import Replicas
+from tests.support.timing import scaled_time
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -29,7 +32,9 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.chdir(tmp_path / "work")
 
     def start_cluster(**env: str) -> Replicas:
-        cluster.build(2, 0, {"ALTERED_COPY_S": "1", "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_HANDLERS": "", **env})
+        cluster.build(
+            2, 0, {**scaled_time(1 / 60), **steppable(), "TASKD_WORKER_SLOTS": "4", "TASKD_WORKER_HANDLERS": "", **env}
+        )
         keys = load_keys(cluster.key)
         assert keys is not None
         cluster.key = tmp_path / "worker.key"
@@ -126,10 +131,11 @@ def test_unchanged_snapshot_data_is_kept_across_clean_and_purge_until_retry_succ
         wait_until_deleted(cluster, snapshots[-1] - inherited)
 
         def is_deleted() -> bool:
-            # The old task can still be retried, so its snapshot is retained until it is cleaned. A pruner pass that
-            # overlaps a clean renews that snapshot, and cleans then skip it for IDLE_S.
+            # The old task can still be retried, so its snapshot is retained until it is cleaned. Cleans skip it for
+            # IDLE_S after each use, and a pruner pass that overlaps a clean would use it again.
             if removal == "clean":
-                taskd(["clean", first.id])
+                with held(cluster.head, ArchiveRetention.prune_snapshots_once):
+                    taskd(["clean", first.id])
             return large not in stored_archives(cluster.head)
 
         eventually(is_deleted, WAIT_S)

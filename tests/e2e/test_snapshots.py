@@ -21,6 +21,7 @@ from tests.support.cluster import Cluster, Daemon, eventually, supervisor_pid
 from tests.support.file_server_pid import find_file_server_pid
 from tests.support.runner_harness import descendants, needs_root, traversable_directory
 from tests.support.snapshots import new_cgroup
+from tests.support.timing import scaled_time
 
 SAVE = "save() { { echo $1; head -c 1000000 /dev/urandom; } > ckpt; }; test -e ckpt && exec head -n 1 ckpt; "
 
@@ -31,7 +32,7 @@ def work_dir(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) ->
     (tmp_path / "work").mkdir()
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.setenv("TASKD_SOCKET", str(tmp_path / "head/taskd.sock"))
-    fresh.env = {**fresh.env, "ALTERED_COPY_S": "1"}
+    fresh.env = {**fresh.env, **scaled_time(1 / 60)}
 
 
 def crash(worker: Daemon) -> None:
@@ -266,7 +267,7 @@ def output_of_retry(task: Any) -> list[str]:
 
 
 def test_files_changed_via_taskd_exec_are_snapshotted_on_retry_and_survive_worker_crash(fresh: Cluster) -> None:
-    fresh.env |= {"ALTERED_COPY_S": "3600"}
+    fresh.env |= scaled_time(1)
     fresh.start(2)
     with Client(resume=True) as client:
         task = repaired_task(client)
@@ -274,7 +275,7 @@ def test_files_changed_via_taskd_exec_are_snapshotted_on_retry_and_survive_worke
         with pytest.raises(ApiError, match=f"only on {worker.home.name}"):
             task.retry(constraints=[f"node!={worker.home.name}"])
         retry = task.retry()
-        eventually(lambda: retry.info().snapshotted > task.info().snapshotted, 60)
+        eventually(lambda: retry.info().snapshotted > task.info().snapshotted, 50)  # A periodic snapshot takes 60 s.
         crash(worker)
         eventually(lambda: retry.info().worker_name not in (None, worker.home.name), 60)
         assert output_of_retry(retry) == ["state"]
@@ -368,7 +369,7 @@ def test_task_can_read_data_directory_but_not_write_to_its_parent() -> None:
 def test_freezing_task_for_snapshot_via_cgroup_sends_no_sigcont() -> None:
     with new_cgroup() as group, tempfile.TemporaryDirectory() as home, closing(Cluster(Path(home))) as cluster:
         os.chmod(home, 0o755)
-        cluster.start(env={"ALTERED_COPY_S": "1", "ALTERED_CGROUP": str(group), "TASKD_WORKER_TASK_USER": "nobody"})
+        cluster.start(env={**scaled_time(1 / 60), "FAKE_CGROUP": str(group), "TASKD_WORKER_TASK_USER": "nobody"})
         with Client(cluster.head.socket, resume=True) as client:
             task = client.submit_command("trap 'echo noticed' CONT; id -un; while sleep 0.01; do date >> log; done")
             for _ in range(2):

@@ -14,8 +14,10 @@ import pytest
 
 from taskd.cli import main
 from taskd.client import Client
+from taskd.core.tasks.history import HISTORY_S
 from tests.support.cluster import eventually
 from tests.support.replicas import Replicas, replicas
+from tests.support.timing import scaled_time
 
 INDEXES = range(1, 5)
 LR = {1: "a/0.1", 2: "a/0.1", 3: "x, y", 4: "x, y"}
@@ -235,7 +237,7 @@ class SweepHistory:
 
 @pytest.fixture(scope="module")
 def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Replicas]:
-    settings = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", "ALTERED_HISTORY_S": "5", "TASKD_WORKER_SLOTS": "6"}
+    settings = {"TASKD_SCHEDULER_FINISHED_AGE_MAX": "3s", **scaled_time(5 / HISTORY_S), "TASKD_WORKER_SLOTS": "6"}
     with replicas(tmp_path_factory.mktemp("sweeps"), 2, 2, env=settings) as cluster:
         yield cluster
 

@@ -54,7 +54,7 @@ class Lab(Replicas):
     ) -> Daemon:
         self.configure(name, "")
         options = (*options, "--config", str(self._config_file(name)))
-        variables = {**self.settings[name], "ALTERED_LAZY_FILE_SERVER": ""}  # Start all processes as in production.
+        variables = {**self.settings[name], "LAZY_FILE_SERVER": ""}  # Start all processes as in production.
         daemon = super().add(name, role, *options, env=variables, prefix=prefix)
         daemon.is_forked = "LD_PRELOAD" not in self.settings[name]  # Preloading requires an exec.
         daemon.is_forked &= name not in self.with_private_mounts  # `ip netns exec` creates that namespace.

@@ -13,7 +13,6 @@ from random import Random
 
 import pytest
 
-from taskd.fileserver import replication
 from taskd.fileserver.blob_store import UPLOADER_SUFFIX, Uploader, parse_uploader
 from taskd.fileserver.main import uploader_headers
 from tests.support.cluster import eventually
@@ -107,9 +106,8 @@ class History:
 
 
 @pytest.fixture(params=range(3))
-def history(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[History]:
-    monkeypatch.setattr(replication, "SYNC_INTERVAL_S", 0.2)
-    monkeypatch.setattr(replication, "SYNC_RETRY_S", 0.2)
+def history(request: pytest.FixtureRequest, tmp_path: Path, scale_time) -> Iterator[History]:
+    scale_time(0, floor_s=0.2)  # The file servers inherit it.
     with closing(History(tmp_path, Random(request.param))) as new_history:
         yield new_history
 

@@ -1,7 +1,7 @@
 """Workers and commands in PID namespaces, so that all their processes can be killed together to simulate a lost
 machine.
 
-Requires root. Run as a program, this module is taskd with the shortened timers of tests/support/forked.py.
+Requires root. Run as a program, this module is taskd as tests/support/forked.py starts it.
 """
 
 import os
@@ -16,9 +16,10 @@ from tests.support import forked
 from tests.support.cluster import LOOPBACK, Cluster, free_port
 from tests.support.package import ROOT
 from tests.support.runner_harness import descendants
+from tests.support.timing import scaled_time
 
 SETTINGS = LOOPBACK | {
-    "ALTERED_COPY_S": "2",
+    **scaled_time(1 / 30),
     "TASKD_NETWORK_MDNS": "false",
     "TASKD_NETWORK_PEER_TIMEOUT_S": "30",  # A busy machine must not look like a lost one.
     "TASKD_SCHEDULER_LONG_TASK_GRACE_S": "5",

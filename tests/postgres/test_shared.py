@@ -16,7 +16,6 @@ from taskd.cli.main import run as run_taskd
 from taskd.daemon.admin.migrate import check
 from taskd.errors import StoreError
 from taskd.store.base import StoreUnavailable
-from taskd.store.postgres import connection_watch
 from taskd.store.postgres.store import PostgresStore
 from tests.support.clock_skew import check_retention_with_clock_jump
 from tests.support.cluster import Daemon, cluster, eventually
@@ -125,10 +124,9 @@ def test_all_idle_schedulers_report_unresponsive_database(shared: Replicas, dura
 
 
 async def test_commit_is_aborted_if_backend_hangs_but_not_if_replica_is_slow(
-    durable: Server, synchronous_replica: Server, monkeypatch: pytest.MonkeyPatch
+    durable: Server, synchronous_replica: Server, scale_time
 ) -> None:
-    monkeypatch.setattr(connection_watch, "CHECK_S", 0.1)
-    monkeypatch.setattr(connection_watch, "PROBE_AFTER_S", 0.2)
+    scale_time(0.02)
     sessions = "SELECT sessions FROM pg_stat_database WHERE datname = 'postgres'"
     with closing(PostgresStore(durable.url(ADMIN, "postgres"), bytes(16))) as store:
         await store.open()

@@ -4,11 +4,10 @@ import pytest
 
 from taskd.core import events as ev
 from taskd.core.tasks.spec import TaskSpec, TaskState, to_milli_units
-from taskd.daemon.status.cluster_problems import _idle_reservations
+from taskd.daemon.status.cluster_problems import IDLE_RESERVATION_S, _idle_reservations
 from taskd.protocol.messages import Offer
 from taskd.scheduler.leader.reservation import DEADLOCK_TIMEOUT_INITIAL_S
 from taskd.scheduler.leader.stalls import (
-    IDLE_RESERVATION_S,
     STALLED_S,
     find_deadlocks,
     idle_reservations,
@@ -195,21 +194,21 @@ def test_long_idle_worker_reservation_is_reported_and_does_not_block_other_reser
     lab.submit(owner="eve", resources={"gpus": to_milli_units(0.5)})
     (holder,) = lab.submit(owner="eve", resources={"gpus": to_milli_units(1), "cpus": to_milli_units(4)})
     lab.run(IDLE_RESERVATION_S + 5)
-    assert not list(idle_reservations(lab.leader, lab.utc)), "no other task is waiting"
+    assert not list(idle_reservations(lab.leader, lab.utc, IDLE_RESERVATION_S)), "no other task is waiting"
     lab.submit(20, owner="ann")
     (large,) = lab.submit(owner="bob", resources=WHOLE_WORKER)
     finish_one(lab, 11)
     finish_one(lab, 11)
     assert lab.running(11) == [large]
-    assert not list(idle_reservations(lab.leader, lab.utc))
+    assert not list(idle_reservations(lab.leader, lab.utc, IDLE_RESERVATION_S))
     lab.run(IDLE_RESERVATION_S + 5)
-    (idle,) = idle_reservations(lab.leader, lab.utc)
+    (idle,) = idle_reservations(lab.leader, lab.utc, IDLE_RESERVATION_S)
     assert (idle.task, idle.node_id, idle.idle_slots) == (holder, 12, 3)
     ((node_id, problem),) = _idle_reservations(lab.leader, lab.utc)
     assert (node_id, problem.kind) == (12, "idle_reservation")
     assert problem.text.startswith("3 slots stay idle while tasks wait")
     lab.cancel(holder)
-    assert not list(idle_reservations(lab.leader, lab.utc))
+    assert not list(idle_reservations(lab.leader, lab.utc, IDLE_RESERVATION_S))
 
 
 def test_small_task_is_not_starved_by_tasks_filling_different_resources() -> None:

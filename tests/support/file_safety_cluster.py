@@ -20,6 +20,7 @@ from taskd.util.system.paths import files_socket
 from tests.support.cluster import START_TIMEOUT_S, Cluster, eventually, free_port, stop_supervisor, supervisor_pid
 from tests.support.file_server_pid import find_file_server_pid
 from tests.support.runner_harness import descendants
+from tests.support.timing import scaled_time
 
 PROGRAM = Path(__file__).parents[1] / "e2e/programs/remote_controlled.py"
 DISK_BYTES = 64 << 20
@@ -64,10 +65,10 @@ class RebootableCluster:
         self.has_small_disk = cleanup.enter_context(_small_disk(directory / "worker"))
 
         cluster = cleanup.enter_context(closing(Cluster(directory)))
-        cluster.env = {**cluster.env, "TASKD_NETWORK_MDNS": "false", "ALTERED_COPY_S": "0.5"}
+        cluster.env = {**cluster.env, "TASKD_NETWORK_MDNS": "false", **scaled_time(1 / 120)}
         address = f"127.0.0.1:{free_port()}"
         self.head = cluster.add("head", "scheduler", "--listen", address)
-        env = {"TASKD_WORKER_SLOTS": "8", "TASKD_WORKER_STOP_GRACE_S": "60", "ALTERED_BOOT_ID": str(self._boot_id)}
+        env = {"TASKD_WORKER_SLOTS": "8", "TASKD_WORKER_STOP_GRACE_S": "60", "FAKE_BOOT_ID": str(self._boot_id)}
         self.worker = cluster.add("worker", "worker", "--join", address, env=env)
         self.worker.log = directory / "worker.log"
 

@@ -2,10 +2,10 @@
 
 The `multiprocessing` fork server starts with the first daemon. A worker's supervisor is forked too.
 
-Environment variables alter the daemon. ALTERED_COPY_S replaces one minute in the snapshot intervals. ALTERED_CGROUP is
-a cgroup to treat as delegated to the supervisor. ALTERED_HISTORY_S replaces the one-year lifetime of retained tasks.
-With ALTERED_LAZY_FILE_SERVER, a worker starts its file server only on demand. ALTERED_BOOT_ID is a file that replaces
-the kernel's boot ID.
+The daemon uses the time scale that `timing.scaled_time` puts in its environment, and `passes.steppable` lets a test run
+its periodic jobs. Three more variables fake its surroundings: FAKE_CGROUP is a cgroup to treat as delegated to the
+supervisor, FAKE_BOOT_ID is a file that replaces the kernel's boot ID, and with LAZY_FILE_SERVER, a worker starts its
+file server only on demand.
 """
 
 import ctypes
@@ -22,15 +22,13 @@ from typing import NoReturn
 
 import msgspec
 
-from taskd.daemon import archive_deletion, archive_retention, snapshot_pruning, startup
 from taskd.daemon.file_server_monitor import FileServerMonitor
-from taskd.util.system import failpoints
+from taskd.util.system import failpoints, subprograms
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor import holders
 from taskd.worker.supervisor import main as supervisor
-from taskd.worker.supervisor import main as supervisor_main
 from taskd.worker.supervisor.cgroups import CgroupTree
-from taskd.worker.supervisor.shim import snapshotter
+from tests.support import passes, timing
 
 # Includes modules that taskd imports lazily.
 PRELOADED = ["taskd.cli.commands.start", "taskd.daemon.main", "uvloop", __name__]
@@ -86,28 +84,15 @@ def _run(arguments: list[str], env: dict[str, str], log: Path, directory: str, n
     os.environ.clear()
     os.environ.update(env)
     importlib.reload(failpoints)  # It reads the environment when it is imported.
-    if minute_s := float(env.get("ALTERED_COPY_S", 0)):
-        snapshotter.SNAPSHOT_INTERVAL_S = snapshotter.RETRY_S = minute_s
-        snapshotter.OVERDUE_S *= minute_s / 60
-        snapshotter.QUIET_WAIT_S *= minute_s / 60
-        snapshotter.STORE_SPACE_WAIT_S = 2 * minute_s
-        archive_retention.SNAPSHOT_PRUNE_S = archive_retention.INTERVAL_S_MIN = minute_s / 2
-        archive_deletion.PURGE_S = archive_retention.PURGE_S = 2 * minute_s
-        archive_retention.UNREFERENCED_TTL_S = 20 * minute_s  # type: ignore[attr-defined]  # only for the purge
-        archive_retention.IDLE_S *= minute_s / 60
-        snapshot_pruning.UNUSED_S *= minute_s / 60
-        # On a busy machine a snapshot can take seconds, and the pause after it minutes.
-        snapshotter.SNAPSHOT_SHARE = 1.0
-    if year_s := float(env.get("ALTERED_HISTORY_S", 0)):
-        default_settings = startup.scheduler_settings
-        startup.scheduler_settings = lambda config: msgspec.structs.replace(
-            default_settings(config), history_age_max_s=year_s
-        )
-    if cgroup := env.get("ALTERED_CGROUP"):
-        supervisor_main.set_up_delegated_tree = lambda *_: CgroupTree(Path(cgroup), frozenset())  # type: ignore[attr-defined]
-    if env.get("ALTERED_LAZY_FILE_SERVER"):
-        FileServerMonitor._should_start_eagerly = lambda self: False  # type: ignore[method-assign]
-    if boot_id := env.get("ALTERED_BOOT_ID"):
+    timing.apply_scale()
+    passes.allow_stepping()
+    if timing.VARIABLE in env or passes.VARIABLE in env:
+        subprograms.PROGRAMS["files"] = "tests.support.file_server_program"
+    if cgroup := env.get("FAKE_CGROUP"):
+        supervisor.set_up_delegated_tree = lambda *_: CgroupTree(Path(cgroup), frozenset())  # type: ignore[attr-defined]
+    if env.get("LAZY_FILE_SERVER"):
+        FileServerMonitor.start_eagerly = lambda self, mesh: None  # type: ignore[method-assign]
+    if boot_id := env.get("FAKE_BOOT_ID"):
         holders.BOOT_ID = Path(boot_id)
     _fork_supervisor()
     sys.argv = ["taskd", *arguments]

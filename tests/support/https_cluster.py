@@ -7,12 +7,14 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.cluster import Cluster, Daemon, eventually, free_port
+from tests.support.passes import steppable
 
 
 @contextmanager
 def https_cluster(directory: Path, files_max: str) -> Iterator[Cluster]:
     """Yield the running cluster. `files_max` applies only to the leader; see `access_file_of` for credentials."""
     cluster = Cluster(directory)
+    cluster.env = cluster.env | steppable()
     address = f"127.0.0.1:{free_port()}"
     try:
         _add(cluster, "head", "scheduler", f'files_max = "{files_max}"', "--listen", address)

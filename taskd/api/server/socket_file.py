@@ -31,7 +31,7 @@ class SocketFile:
     def listen(self) -> socket.socket:
         """Create the file, and return its socket. Raises ConfigError."""
         listener, self.mode = open_socket(self.path, self.mode, self._gid)
-        with contextlib.suppress(OSError):  # The file was already removed; `keep_listening` will notice.
+        with contextlib.suppress(OSError):  # The file was already removed; `run_once` will notice.
             self._inode = self.path.lstat().st_ino
         return listener
 
@@ -42,21 +42,19 @@ class SocketFile:
         text = f"the socket {self.path} is lost: {self._error}"
         return [Problem("socket", text, "repair that path, or restart taskd there", subject=str(self.path))]
 
-    async def keep_listening(self, on_new_listener: Callable[[socket.socket], None]) -> None:
-        """Listen again whenever the file is gone. Runs until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_INTERVAL_S)
-            try:
-                listener = await asyncio.wrap_future(run_in_new_thread(self._restore))  # The file system may hang.
-            except OSError:
-                continue  # No thread could be started, or the file just changed. Retry at the next check.
-            except ConfigError as error:
-                self._error = error.message
-            else:
-                self._error = ""
-                if listener is not None:
-                    _log.warning("the socket %s was removed, and is being recreated", self.path)
-                    on_new_listener(listener)
+    async def run_once(self, on_new_listener: Callable[[socket.socket], None]) -> None:
+        """Listen again if the file is gone."""
+        try:
+            listener = await asyncio.wrap_future(run_in_new_thread(self._restore))  # The file system may hang.
+        except OSError:
+            return  # No thread could be started, or the file just changed. Retry at the next check.
+        except ConfigError as error:
+            self._error = error.message
+        else:
+            self._error = ""
+            if listener is not None:
+                _log.warning("the socket %s was removed, and is being recreated", self.path)
+                on_new_listener(listener)
 
     def _restore(self) -> socket.socket | None:
         """Listen again if the file is gone, and return the new socket; else None. Raises OSError, ConfigError."""

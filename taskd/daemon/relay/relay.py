@@ -20,6 +20,7 @@ from taskd.daemon.relay.calls import PeerCalls, PeerLost, ResponseAborted
 from taskd.daemon.relay.outputs import error_from_response
 from taskd.daemon.shell import Shell
 from taskd.errors import NoLeader, Stopping, Unavailable
+from taskd.util.system.time_scale import scaled
 
 LEADER_WAIT_S = 10.0  # Longer than any failover. After that, the client gets NoLeader.
 BACKOFF_INITIAL_S = 0.05  # Delay before retrying the same leader. It doubles each time.
@@ -128,7 +129,9 @@ class _RelayedRequest:
         if self._leadership != self._last_tried_leadership:
             return
         can_retry = self.shell.leader is not None and self._last_tried_leadership != self._aborted_leadership
-        await self.shell.subscriptions.wait_for_leader(min(self._backoff_s, remaining_s) if can_retry else remaining_s)
+        await self.shell.subscriptions.wait_for_leader(
+            min(scaled(self._backoff_s), remaining_s) if can_retry else remaining_s
+        )
         self._backoff_s = min(2 * self._backoff_s, BACKOFF_S_MAX)
 
     async def has_leader_changed(self) -> bool:

@@ -19,9 +19,11 @@ from taskd.transport.mesh import PeerView
 from taskd.transport.rejected_nodes import VERSION_ADVICE
 from taskd.util.formats.problem import Problem
 from taskd.util.formats.values import format_duration
+from taskd.util.system.time_scale import scaled
 
 CLOCK_OFFSET_S_MAX = 1.0  # Larger clock offsets make timestamps from different nodes confusing.
 RECONNECT_S = 10.0  # Time for a node to restart or find a new leader before it counts as lost.
+IDLE_RESERVATION_S = 600.0
 STOPPED_S = 600.0  # Grace period for a cleanly stopped worker, whose machine may be rebooting.
 # Delay before reporting a deadlock. A parent that submits a task and keeps computing often finishes sooner.
 DEADLOCK_S = 15.0
@@ -168,7 +170,7 @@ class ClusterProblems:
         for worker in scheduler.registry:
             if not worker.has_stopped or worker.drain_reason is not None or worker.name in present:
                 continue
-            if self._shell.utc() >= max(worker.seen_utc, worker.excused_until_utc) + STOPPED_S:
+            if self._shell.utc() >= max(worker.seen_utc, worker.excused_until_utc) + scaled(STOPPED_S):
                 yield (
                     worker.node_id,
                     Problem("node_lost", "stopped, and has not come back", advice, since_utc=worker.seen_utc),
@@ -239,7 +241,7 @@ def _deadlocks(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
 
 def _idle_reservations(leader: Leader, now_utc: float) -> Iterator[NodeProblem]:
     """Report workers whose slots stay idle because they are reserved for a large task that does not fit yet."""
-    for idle in idle_reservations(leader, now_utc):
+    for idle in idle_reservations(leader, now_utc, scaled(IDLE_RESERVATION_S)):
         slots = "a slot stays" if idle.idle_slots == 1 else f"{idle.idle_slots} slots stay"
         text = f"{slots} idle while tasks wait, because this worker is reserved for a task of {idle.owner}"
         advice = f"wait for the tasks that run there, or cancel them or that task: taskd cancel {id_text(idle.task)}"

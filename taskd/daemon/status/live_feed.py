@@ -7,7 +7,6 @@ tasks are maintained.
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -45,7 +44,7 @@ class LiveFeed:
         self._shell = shell
         self._cluster = cluster
         self._reads_only_own_tasks = reads_only_own_tasks
-        self._summary_requested = asyncio.Event()  # set by a new reader to get a summary immediately
+        self.summary_requested = asyncio.Event()  # set by a new reader to get a summary immediately
         self._summary_ready = asyncio.Event()  # replaced with each summary
         self._readers = 0
         self._latest: Live | None = None
@@ -67,18 +66,15 @@ class LiveFeed:
         scheduler = self._shell.node.scheduler
         return scheduler if scheduler is not None and scheduler.is_leader else None
 
-    async def run(self) -> None:
-        """Maintain the time series, and build summaries while there are readers."""
-        while True:
-            self._summary_requested.clear()
-            scheduler = self._leading_scheduler
-            if scheduler is not None:
-                self._refresh(scheduler, time.monotonic())
-            else:
-                self._curves = LiveCurves(STEP_S, [], [], [], [])
-                self._wake_readers()  # Readers move on to the next leader.
-            with suppress(TimeoutError):
-                await asyncio.wait_for(self._summary_requested.wait(), PERIOD_S if self._readers else STEP_S)
+    async def run_once(self) -> float | None:
+        """Extend the time series, and build a summary if there are readers. Repeats sooner while there are."""
+        scheduler = self._leading_scheduler
+        if scheduler is not None:
+            self._refresh(scheduler, time.monotonic())
+        else:
+            self._curves = LiveCurves(STEP_S, [], [], [], [])
+            self._wake_readers()  # Readers move on to the next leader.
+        return PERIOD_S if self._readers else None
 
     async def read(self, caller: Caller, /) -> AsyncIterator[bytes]:
         """Yield JSON summaries for as long as this node is the leader. A slow reader misses some."""
@@ -86,7 +82,7 @@ class LiveFeed:
         try:
             if time.monotonic() > self._refreshed_at + PERIOD_S:
                 self._latest = None  # The last summary is stale because there were no readers.
-                self._summary_requested.set()
+                self.summary_requested.set()
             while self._leading_scheduler is not None:
                 ready_event = self._summary_ready
                 if self._latest is not None:

@@ -5,7 +5,6 @@ Each node checks itself and sends its findings to all schedulers. The leader add
 finds it.
 """
 
-import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
@@ -64,20 +63,18 @@ class ProblemList:
         """Return this node's first current problem of this kind."""
         return next((problem for problem in self._run_local_checks() if problem.kind == kind), None)
 
-    async def run(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
-        """Pass this node's problems to `report` and announce changes to the list, until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            self._task_problems = self._run_guarded(self._cluster_problems.find_expensive)
-            cluster_wide = self._cluster_wide_problems()
-            local = self._run_local_checks()
-            report(local)
-            found = self._merge(cluster_wide, local)
-            self._first_seen_utc = {key: since_utc for key, since_utc in self._first_seen_utc.items() if key in found}
-            if self._shell.is_leader:
-                self._announce(found)
-            else:
-                self._announced = {}
+    async def run_once(self, report: Callable[[tuple[Problem, ...]], None]) -> None:
+        """Pass this node's problems to `report`, and announce changes to the list."""
+        self._task_problems = self._run_guarded(self._cluster_problems.find_expensive)
+        cluster_wide = self._cluster_wide_problems()
+        local = self._run_local_checks()
+        report(local)
+        found = self._merge(cluster_wide, local)
+        self._first_seen_utc = {key: since_utc for key, since_utc in self._first_seen_utc.items() if key in found}
+        if self._shell.is_leader:
+            self._announce(found)
+        else:
+            self._announced = {}
 
     def _merge(self, cluster_wide: Sequence[NodeProblem], local: Sequence[Problem]) -> dict[_Key, ProblemView]:
         """Merge and deduplicate the cluster-wide problems, this node's, and those that other nodes reported.

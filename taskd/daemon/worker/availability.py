@@ -97,13 +97,11 @@ class Availability:
             return "hours", f"outside its hours until {_format_time(now + timedelta(minutes=minutes), now)}"
         return "", ""
 
-    async def watch(self, shell: Shell, offer: Callable[[], Offer]) -> None:
-        """Send the node a new offer whenever this worker's availability changes, until cancelled."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            offered = (self._offered_code, self._offered_reason, self._offered_excuse_utc)
-            if (*self._unavailability(), self._excused_until_utc()) != offered:
-                shell.post_event(ev.OfferChanged(offer()))
+    async def run_once(self, shell: Shell, offer: Callable[[], Offer]) -> None:
+        """Send the node a new offer if this worker's availability has changed."""
+        offered = (self._offered_code, self._offered_reason, self._offered_excuse_utc)
+        if (*self._unavailability(), self._excused_until_utc()) != offered:
+            shell.post_event(ev.OfferChanged(offer()))
 
     async def set_pause(
         self, shell: Shell, offer: Callable[[], Offer], user: str, request: PauseRequest | None

@@ -61,17 +61,17 @@ class Evictor:
         self._in_transit = NO_USAGE  # on the archive disk, as of the last listing: see DiskContent
         self._evictable = NO_USAGE  # on the same disk and as of the same listing, without the archives
         self._full_since: dict[int, float] = {}  # by device; monotonic
-        self._has_work = asyncio.Event()
+        self.has_work = asyncio.Event()
 
     def on_space_requested(self, request: FreeSpaceRequest) -> None:
-        """Queue the supervisor's request for free space, and wake `run`."""
+        """Queue the supervisor's request for free space, and request a pass."""
         self._requests.append(request)
-        self._has_work.set()
+        self.has_work.set()
 
     def on_output_kept(self) -> None:
-        """Wake `run` if the output that was just stored brings the total over its limit."""
+        """Request a pass if the output that was just stored brings the total over its limit."""
         if self._output.is_over_limit(self._output_bytes_max):
-            self._has_work.set()
+            self.has_work.set()
 
     async def reclaim_for_store(self, free_bytes: int) -> int:
         """Evict until the file store's disk has `free_bytes` free, if possible.
@@ -94,29 +94,25 @@ class Evictor:
             await asyncio.sleep(DOWNLOAD_CHECK_S)
 
     async def _request_archive_space(self, free_bytes: int) -> None:
-        """Request `free_bytes` on the archive disk, and wait until `run` has tried to free them."""
-        self._has_work.set()
+        """Request `free_bytes` on the archive disk, and wait until a pass has tried to free them."""
+        self.has_work.set()
         await self._archive_requests.setdefault(DiskUsage(free_bytes), asyncio.Event()).wait()
 
-    async def run(self, assigned: GetAssigned) -> None:
-        """Check the disks every CHECK_S and on request, evicting as needed, until cancelled.
+    async def run_once(self, assigned: GetAssigned) -> None:
+        """Check the disks, evict as needed, and reply to the requests for space.
 
         `assigned` returns the attempts that are running or queued on this worker.
         """
-        while True:
-            self._has_work.clear()
-            requests = self._requests
-            self._requests = []
-            archive_requests = self._archive_requests
-            self._archive_requests = {}
-            try:
-                await self._evict_if_needed(assigned, requests, list(archive_requests))
-            except OSError as error:
-                log("error", "cannot evict stored task files", reason=str(error))
-            for is_done in archive_requests.values():
-                is_done.set()
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._has_work.wait(), CHECK_S)
+        requests = self._requests
+        self._requests = []
+        archive_requests = self._archive_requests
+        self._archive_requests = {}
+        try:
+            await self._evict_if_needed(assigned, requests, list(archive_requests))
+        except OSError as error:
+            log("error", "cannot evict stored task files", reason=str(error))
+        for is_done in archive_requests.values():
+            is_done.set()
 
     async def _evict_if_needed(
         self, assigned: GetAssigned, requests: list[FreeSpaceRequest], archive_needs: list[DiskUsage]

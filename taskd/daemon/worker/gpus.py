@@ -61,13 +61,7 @@ class GpuMonitor:
         """Wait briefly for the first report, so that the first offer usually includes the GPUs and their labels."""
         await self._request_report(START_WAIT_S)
 
-    async def run(self) -> None:
-        """Poll the GPUs until cancelled."""
-        while True:
-            await self.refresh()
-            await asyncio.sleep(PERIOD_S)
-
-    async def refresh(self) -> None:
+    async def run_once(self) -> None:
         """Check the GPUs once. If they work again, restart the handler processes before the GPUs are offered."""
         await self._request_report(self._query_s_max)
         if self._are_handlers_stale and self.inventory.usable:

@@ -7,7 +7,6 @@ hysteresis against flapping.
 """
 
 import asyncio
-import contextlib
 import math
 import os
 import queue
@@ -25,6 +24,7 @@ from taskd.core.tasks.spec import NOT_MOUNTED, Outcome, decode_report
 from taskd.daemon.logs import log
 from taskd.protocol.messages import AttemptEnded
 from taskd.util.formats.problem import Problem
+from taskd.util.system.time_scale import scaled
 from taskd.worker.runner.supervisor_client import SupervisorClient
 from taskd.worker.supervisor.disk_pressure import DISK_PRESSURE
 from taskd.worker.supervisor.machine_check import (
@@ -74,9 +74,14 @@ class WorkerHealth:
         self._minor_problems: list[Problem] = []  # findings that do not prevent tasks from running
         self._seen_at: dict[tuple[str, str], float] = {}  # monotonic
         self._held_attempts: list[AttemptEnded] = []
-        self._check_requested = asyncio.Event()
+        self.check_requested = asyncio.Event()
         self._is_pressure_suspected = False
         self._is_stopping = False
+        self._thread = _CheckThread()
+        self._worker_check = _RepeatedCheck(
+            lambda margin: self._thread.run(partial(_check_worker, self._directories, margin))
+        )
+        self._supervisor_check = _RepeatedCheck(supervisor.check_machine)
 
     def problems(self) -> list[Problem]:
         """Return the findings of the latest checks, oldest first. Never blocks."""
@@ -102,7 +107,7 @@ class WorkerHealth:
         """Trigger a supervisor check now. Before the next regular one, this worker could accept and fail many tasks."""
         if not any(kind == DISK_PRESSURE for kind, _ in self._problems):
             self._is_pressure_suspected = True
-            self._check_requested.set()
+            self.check_requested.set()
 
     def defer_start_failures(self, ended: list[AttemptEnded]) -> list[AttemptEnded]:
         """Return the finished attempts that can be reported now, and defer the rest until the next health check.
@@ -120,7 +125,7 @@ class WorkerHealth:
                 reportable.append(_as_requeued(attempt))
             else:
                 self._held_attempts.append(attempt)
-                self._check_requested.set()
+                self.check_requested.set()
         return reportable
 
     def stop_holding(self) -> None:
@@ -128,44 +133,37 @@ class WorkerHealth:
         self._is_stopping = True
         self._requeue_held()
 
-    async def watch(self, on_change: Callable[[], None]) -> None:
-        """Check periodically whether this worker can run tasks, until cancelled.
+    async def run_once(self, on_change: Callable[[], None]) -> None:
+        """Check whether this worker can run tasks, and requeue the attempts that `defer_start_failures` held.
 
-        `on_change` is called whenever `unavailable_reason` changes. Each check requeues the attempts that
-        `defer_start_failures` held. While there is a problem, the checks require more free resources, to prevent
-        flapping.
+        `on_change` is called if `unavailable_reason` changes. While there is a problem, the checks require more free
+        resources, to prevent flapping.
         """
-        with contextlib.closing(_CheckThread()) as thread:
-            worker_check = _RepeatedCheck(lambda margin: thread.run(partial(_check_worker, self._directories, margin)))
-            supervisor_check = _RepeatedCheck(self._supervisor.check_machine)
-            while True:
-                self._check_requested.clear()
-                margin = RECOVERY_MARGIN if self._problems else 1
-                checks = [worker_check.run(margin)]
-                needs_supervisor_check = self._held_attempts or self._problems or self._is_pressure_suspected
-                self._is_pressure_suspected = False
-                if needs_supervisor_check or supervisor_check.age_s > SUPERVISOR_CHECK_S:
-                    checks.append(supervisor_check.run(margin))
-                await asyncio.wait(checks, timeout=CHECK_WAIT_S)
-                previous_reason = self.unavailable_reason
-                self._update(self._collect_problems(worker_check, supervisor_check, margin))
-                if self.unavailable_reason != previous_reason:
-                    on_change()  # Update the offer first, or the leader would send the attempts here again.
-                if self._held_attempts and not self._problems:
-                    await asyncio.sleep(RETRY_S)
-                self._requeue_held()
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._check_requested.wait(), CHECK_S)
+        margin = RECOVERY_MARGIN if self._problems else 1
+        checks = [self._worker_check.run(margin)]
+        needs_supervisor_check = self._held_attempts or self._problems or self._is_pressure_suspected
+        self._is_pressure_suspected = False
+        if needs_supervisor_check or self._supervisor_check.age_s > scaled(SUPERVISOR_CHECK_S):
+            checks.append(self._supervisor_check.run(margin))
+        await asyncio.wait(checks, timeout=CHECK_WAIT_S)
+        previous_reason = self.unavailable_reason
+        self._update(self._collect_problems(margin))
+        if self.unavailable_reason != previous_reason:
+            on_change()  # Update the offer first, or the leader would send the attempts here again.
+        if self._held_attempts and not self._problems:
+            await asyncio.sleep(scaled(RETRY_S))
+        self._requeue_held()
 
-    def _collect_problems(
-        self, worker_check: _RepeatedCheck, supervisor_check: _RepeatedCheck, margin: int
-    ) -> list[Problem]:
+    def close(self) -> None:
+        self._thread.close()
+
+    def _collect_problems(self, margin: int) -> list[Problem]:
         """Combine the latest results of the two background checks with those of the non-blocking checks.
 
         `margin` multiplies the resources that must be free.
         """
-        found = list(worker_check.problems)
-        if worker_check.is_running and worker_check.age_s > DISK_HANGS_S:
+        found = list(self._worker_check.problems)
+        if self._worker_check.is_running and self._worker_check.age_s > DISK_HANGS_S:
             found.append(_hung_disk_problem(self._directories[0]))
         if problem := check_descriptors(_WORKER, margin):
             found.append(problem)
@@ -173,7 +171,7 @@ class WorkerHealth:
             found.append(problem)
         # A supervisor started by the worker shares its disk and limits, so report each cause only once.
         reported_kinds = set() if self._supervisor.is_service else {problem.kind for problem in found}
-        return found + [problem for problem in supervisor_check.problems if problem.kind not in reported_kinds]
+        return found + [problem for problem in self._supervisor_check.problems if problem.kind not in reported_kinds]
 
     def _update(self, found: list[Problem]) -> None:
         """Record the problems that a health check found, and log those that make this worker unavailable.
@@ -191,7 +189,7 @@ class WorkerHealth:
             self._problems[key] = problem
             self._seen_at[key] = now
         for key, seen_at in list(self._seen_at.items()):
-            if now - seen_at > RECOVERY_S:
+            if now - seen_at > scaled(RECOVERY_S):
                 log("info", "a problem on this worker is resolved", problem=self._problems.pop(key).text)
                 del self._seen_at[key]
 

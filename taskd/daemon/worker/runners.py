@@ -261,26 +261,21 @@ class WorkerRunners:
         self.pool.stop_launching()
         self.health.stop_holding()
 
-    async def watch_health(self) -> None:
-        """Mark this worker unavailable and requeue unstarted attempts while it cannot run tasks, until cancelled."""
-
-        def on_change() -> None:
-            """Send the new offer, then requeue unstarted attempts if unavailable, or else retry the handlers."""
-            reason = self.availability.unhealthy_reason = self.health.unavailable_reason
-            self.availability.is_only_low_on_disk = self.health.is_only_low_on_disk
-            self.report_offer()
-            if self.health.is_only_low_on_disk:
-                # A task's inputs may have caused the pressure. Requeuing it would evict them and clear the pressure,
-                # and the cycle would repeat.
-                return
-            if reason:
-                self.inputs.requeue_waiting()
-                self.pool.requeue_waiting()
-                self.supervisor.withdraw_starts(f"the worker is {reason}")
-            else:
-                self.pool.retry_now()
-
-        await self.health.watch(on_change)
+    def on_health_changed(self) -> None:
+        """Send the new offer, then requeue unstarted attempts if unavailable, or else retry the handlers."""
+        reason = self.availability.unhealthy_reason = self.health.unavailable_reason
+        self.availability.is_only_low_on_disk = self.health.is_only_low_on_disk
+        self.report_offer()
+        if self.health.is_only_low_on_disk:
+            # A task's inputs may have caused the pressure. Requeuing it would evict them and clear the pressure, and
+            # the cycle would repeat.
+            return
+        if reason:
+            self.inputs.requeue_waiting()
+            self.pool.requeue_waiting()
+            self.supervisor.withdraw_starts(f"the worker is {reason}")
+        else:
+            self.pool.retry_now()
 
     def offer(self) -> Offer:
         """Build the current offer from the settings, handlers, services, software and GPUs."""

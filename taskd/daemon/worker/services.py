@@ -210,13 +210,12 @@ class Services:
                 if instance.check is not None:
                     await asyncio.wait([instance.check])
 
-    async def watch(self) -> None:
-        """Check the services periodically until cancelled."""
-        while True:
-            await asyncio.sleep(TICK_S if self.instances else CHECK_S)
-            self._start_checks()
-            if any(it.connect_error or it.call_error for it in self.instances.values()):  # Problems are time-dependent.
-                self._update()
+    async def run_once(self) -> float | None:
+        """Start the checks that are due. Repeats rarely while there are no services."""
+        self._start_checks()
+        if any(it.connect_error or it.call_error for it in self.instances.values()):  # Problems are time-dependent.
+            self._update()
+        return None if self.instances else CHECK_S
 
     def _start_checks(self) -> None:
         """Start the connection checks that are due, in one thread per address."""

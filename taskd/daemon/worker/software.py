@@ -100,14 +100,12 @@ class Software:
         await asyncio.gather(*(installation.check(self._path) for installation in self._installations.values()))
         self._update()
 
-    async def watch(self, on_change: Callable[[], None]) -> None:
-        """Recheck periodically until cancelled. `on_change` is called whenever `labels` changes."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            previous_labels = self.labels
-            await self.check()
-            if self.labels != previous_labels:
-                on_change()
+    async def run_once(self, on_change: Callable[[], None]) -> None:
+        """Check again, and call `on_change` if `labels` changed."""
+        previous_labels = self.labels
+        await self.check()
+        if self.labels != previous_labels:
+            on_change()
 
     def _update(self) -> None:
         """Rebuild the offered software and the problems from the latest check results, and log new problems."""

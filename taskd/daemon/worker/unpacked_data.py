@@ -33,7 +33,6 @@ class UnpackedData:
         self._awaiting_last_check: set[DataParts] = set()
         # Archives that are kept after unpacking, because a task may modify their unpacked form.
         self._archives_to_keep: set[str] = set()
-        self._has_work = asyncio.Event()  # Set while there are parts to check.
 
     async def unpacked_only_parts(self, spec: TaskSpec) -> Collection[str]:
         """Return the task's data parts that are already unpacked, so that their missing archives are not needed."""
@@ -46,10 +45,9 @@ class UnpackedData:
             name for name in self._removable_archives(spec) if self._files.access.stored_bytes(name) > KEPT_BYTES_MAX
         ):
             self._unpacking[key] = DataParts(spec.owner, spec.origin, large)
-            self._has_work.set()
 
     def on_ended(self, key: AttemptKey) -> None:
-        """Schedule a final check of a finished attempt's archives for the next round of `remove_unpacked_archives`."""
+        """Schedule a final check of a finished attempt's archives for the next pass."""
         if (parts := self._unpacking.pop(key, None)) is not None:
             self._awaiting_last_check.add(parts)
 
@@ -63,18 +61,14 @@ class UnpackedData:
             self._archives_to_keep.clear()
         self._archives_to_keep.update(name for name in names if not self._files.access.stored_bytes(name))
 
-    async def remove_unpacked_archives(self) -> None:
-        """Delete each attempt's `--data` archives from the cache once all of them are unpacked, until cancelled."""
-        while await self._has_work.wait():
-            await asyncio.sleep(CHECK_S)
-            for parts in {*self._unpacking.values(), *self._awaiting_last_check}:
-                self._awaiting_last_check.discard(parts)
-                if len(await self._query_unpacked(parts)) == len(parts.names):
-                    self._unpacking = {key: other for key, other in self._unpacking.items() if other != parts}
-                    with contextlib.suppress(OSError):  # The archives then remain until they expire.
-                        await asyncio.to_thread(self._files.deletion.remove_cached, parts.names)
-            if not (self._unpacking or self._awaiting_last_check):
-                self._has_work.clear()
+    async def run_once(self) -> None:
+        """Delete from the cache the `--data` archives of each attempt that has unpacked all of them."""
+        for parts in {*self._unpacking.values(), *self._awaiting_last_check}:
+            self._awaiting_last_check.discard(parts)
+            if len(await self._query_unpacked(parts)) == len(parts.names):
+                self._unpacking = {key: other for key, other in self._unpacking.items() if other != parts}
+                with contextlib.suppress(OSError):  # The archives then remain until they expire.
+                    await asyncio.to_thread(self._files.deletion.remove_cached, parts.names)
 
     def _removable_archives(self, spec: TaskSpec) -> list[str]:
         """Return the archives that a task needs only as data, which the worker can delete once they are unpacked."""

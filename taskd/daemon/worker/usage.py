@@ -3,6 +3,7 @@
 import asyncio
 import re
 import shutil
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -29,21 +30,23 @@ class UsageMeter:
         self._root = root
         self._busy_ticks = 0
         self._all_ticks = 0
+        self._has_first_reading = False
+        self._reported: Usage | None = None
+        self._reported_at = 0.0
 
-    async def run(self, report: Callable[[Usage], None]) -> None:
-        """Call `report` on each large change and every REFRESH_S, until cancelled."""
-        clock = asyncio.get_running_loop().time
-        self._measure_cpus()
-        await asyncio.sleep(FIRST_REPORT_DELAY_S)
-        reported: Usage | None = None
-        reported_at = 0.0
-        while True:
-            usage = await self.measure()
-            if reported is None or is_large_change(reported, usage) or clock() > reported_at + REFRESH_S:
-                reported = usage
-                reported_at = clock()
-                report(usage)
-            await asyncio.sleep(PERIOD_S)
+    async def run_once(self, report: Callable[[Usage], None]) -> float | None:
+        """Call `report` after a large change or REFRESH_S. The first pass only takes a reading, and repeats sooner."""
+        if not self._has_first_reading:
+            self._has_first_reading = True
+            self._measure_cpus()
+            return FIRST_REPORT_DELAY_S
+        usage = await self.measure()
+        now = time.monotonic()
+        if self._reported is None or is_large_change(self._reported, usage) or now > self._reported_at + REFRESH_S:
+            self._reported = usage
+            self._reported_at = now
+            report(usage)
+        return None
 
     async def measure(self) -> Usage:
         """Measure the current usage, with the mean CPU load since the last call."""

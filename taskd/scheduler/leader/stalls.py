@@ -22,7 +22,6 @@ from taskd.util.formats.natural_order import natural_key
 STALLED_S = 15.0
 QUIET_S = 5.0  # after a task finishes, how long the next one gets to start and be reported
 CLASS_QUEUES_MAX = 32  # class queues checked against each free worker: oldest first, parked queues last
-IDLE_RESERVATION_S = 600.0
 REJECTION_STREAK_S_MIN = PAUSE_S_MAX  # shorter streaks are normal, e.g. during a failover
 
 
@@ -300,13 +299,13 @@ def _not_started(workers: list[KnownWorker], now_utc: float) -> Iterator[Stalled
 # -- Reservations that keep slots idle ---------------------------------------------------------------------------------
 
 
-def idle_reservations(leader: Leader, now_utc: float) -> Iterator[IdleReservation]:
-    """Yield the reservations that have kept waiting tasks out of free slots for IDLE_RESERVATION_S."""
+def idle_reservations(leader: Leader, now_utc: float, idle_s: float) -> Iterator[IdleReservation]:
+    """Yield the reservations that have kept waiting tasks out of free slots for `idle_s`."""
     for worker, reservation in leader.rules.reservations.by_worker.items():
         holder = reservation.holder
         since_utc = reservation.idle_since_utc
         if holder is None or since_utc is None:
             continue
         idle_slots = worker.offer.slots - worker.slots_taken
-        if idle_slots > 0 and now_utc - since_utc >= IDLE_RESERVATION_S:
+        if idle_slots > 0 and now_utc - since_utc >= idle_s:
             yield IdleReservation(holder.id, holder.spec.owner, since_utc, worker.node_id, idle_slots)

@@ -51,16 +51,14 @@ class ConnectionWatchdog:
         finally:
             self._uses.discard(use)
 
-    async def run(self) -> None:
-        """Check for hangs until cancelled. Users of closed connections get StoreUnavailable and reconnect."""
-        while True:
-            await asyncio.sleep(CHECK_S)
-            for use in self._uses:
-                unsent_bytes = use.transport.get_write_buffer_size()
-                use.waited_s = use.waited_s + CHECK_S if unsent_bytes == use.unsent_bytes else 0.0
-                use.unsent_bytes = unsent_bytes
-            if overdue := [use for use in self._uses if use.waited_s >= PROBE_AFTER_S]:
-                await self._close_if_hung(overdue)
+    async def run_once(self) -> None:
+        """Check for hangs. Users of closed connections get StoreUnavailable and reconnect."""
+        for use in self._uses:
+            unsent_bytes = use.transport.get_write_buffer_size()
+            use.waited_s = use.waited_s + CHECK_S if unsent_bytes == use.unsent_bytes else 0.0
+            use.unsent_bytes = unsent_bytes
+        if overdue := [use for use in self._uses if use.waited_s >= PROBE_AFTER_S]:
+            await self._close_if_hung(overdue)
 
     async def _close_if_hung(self, overdue: list[_ConnectionUse]) -> None:
         """Close all connections if the server is not running a statement for one that we are still waiting on."""

@@ -29,7 +29,7 @@ from taskd.protocol.messages import CommitId, TaskRow, Term
 from taskd.store.base import Deposed, LeaderHeartbeat, Query, StoreUnavailable, read_metadata
 from taskd.store.cluster_name import ClusterMismatchError
 from taskd.store.postgres import queries
-from taskd.store.postgres.connection_watch import ConnectionWatchdog
+from taskd.store.postgres.connection_watch import CHECK_S, ConnectionWatchdog
 from taskd.store.postgres.expressions import POSITION
 from taskd.store.postgres.queries import commit_id_values, read_commit_id
 from taskd.store.postgres.repair import plan_repair
@@ -47,6 +47,7 @@ from taskd.store.searches import (
     task_id_range,
 )
 from taskd.store.usage import USAGE_PAGE_BYTES, UsagePage, UsageQuery, sum_usage
+from taskd.util.system import periodic
 
 VERSION_MIN = 15
 READ_TIMEOUT_S = 30.0  # A read by key takes a millisecond, and searches run in steps.
@@ -153,7 +154,7 @@ class PostgresStore:
                 yield connection
 
     async def watch_for_hangs(self) -> None:
-        await self._connection_watch.run()
+        await periodic.every(CHECK_S, self._connection_watch.run_once)
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[Any]:

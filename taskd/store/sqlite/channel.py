@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from taskd.errors import DatabaseFull, Overloaded, StoreError
 from taskd.store.sqlite import wire
+from taskd.util.system import periodic
 from taskd.util.system.hangs import HangDetector
 
 PING_S = 2.0
@@ -74,12 +75,13 @@ class Channel(asyncio.Protocol):
         """
         self._hang_detector = HangDetector(self._awaited_response, on_hung, pid)
         with contextlib.closing(self._hang_detector):
-            while True:
-                with contextlib.suppress(StoreError, Overloaded):  # A close is reported via `get_close_reason`.
-                    response = await self.request(wire.Ping())
-                    assert isinstance(response, wire.Alive), response
-                    self._hang_detector.pid = response.pid
-                await asyncio.sleep(PING_S)
+            await periodic.every(PING_S, self._ping_once, self._hang_detector, first_s=0.0)
+
+    async def _ping_once(self, hang_detector: HangDetector) -> None:
+        with contextlib.suppress(StoreError, Overloaded):  # A close is reported via `get_close_reason`.
+            response = await self.request(wire.Ping())
+            assert isinstance(response, wire.Alive), response
+            hang_detector.pid = response.pid
 
     @property
     def waited_s(self) -> float:

@@ -13,6 +13,7 @@ from typing import Protocol
 import msgspec
 
 from taskd.util.ipc.frames import FrameStream
+from taskd.util.system.time_scale import scaled
 
 
 class Timer:
@@ -63,6 +64,15 @@ class Loop:
         self._timer_count += 1
         heappush(self._timers, _QueuedTimer(time.monotonic() + delay_s, self._timer_count, timer))
         return timer
+
+    def every(self, interval_s: float, run_once: Callable[[], None]) -> None:
+        """Call `run_once` every `interval_s` from now on, also after it has raised."""
+
+        def on_timer() -> None:
+            self.every(interval_s, run_once)
+            run_once()
+
+        self.call_later(scaled(interval_s), on_timer)
 
     def call_soon(self, callback: Callable[[], None]) -> None:
         """Run `callback` at the end of the current loop iteration."""

@@ -89,6 +89,7 @@ class SupervisorServer:
             self._loop.on_signal(signal_number, self._stop)
         self._exit_if_unneeded()
         self._collect_garbage()
+        self._loop.every(GC_INTERVAL_S, self._collect_garbage)
         gc.freeze()  # Forked processes share this memory as long as no process writes to it.
         self._loop.run()
         # Close the listener first, because a worker reconnects as soon as its connection closes and must reach the next
@@ -97,13 +98,12 @@ class SupervisorServer:
         self._supervisor.close()
 
     def _collect_garbage(self) -> None:
-        """Return unused memory to the system, now and every GC_INTERVAL_S.
+        """Return unused memory to the system.
 
         Exited shims leave reference cycles and heap fragmentation, which grow to megabytes under load.
         """
         gc.collect()
         linux.release_free_memory()
-        self._loop.call_later(GC_INTERVAL_S, self._collect_garbage)
 
     def _send(self, message: msg.SupervisorMessage) -> None:
         """Send a message to the worker, if one is connected. Progress reports are dropped under backpressure."""

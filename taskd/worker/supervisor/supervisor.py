@@ -108,8 +108,9 @@ class Supervisor:
         self._is_stopping = False
         if cgroups is not None:
             cgroups.clear()
-        self._monitor()
-        loop.call_later(HOUSEKEEPING_S, self._do_housekeeping)
+        self._monitor_once()
+        loop.every(MONITOR_S, self._monitor_once)
+        loop.every(HOUSEKEEPING_S, self._tidy_once)
 
     @property
     def has_processes(self) -> bool:
@@ -365,9 +366,8 @@ class Supervisor:
             self._finished_processes[exit_event.name] = _FinishedProcess(process.to_held_process(), exit_event)
         self._send(msg.News(exited=(exit_event,)))
 
-    def _monitor(self) -> None:
-        """Check for overdue shims, idle shims, low disk space and runaway writers. Runs every MONITOR_S."""
-        self._loop.call_later(MONITOR_S, self._monitor)
+    def _monitor_once(self) -> None:
+        """Check for overdue shims, idle shims, low disk space and runaway writers."""
         now = time.monotonic()
         for process in list(self._processes.values()):
             process.check_deadlines(now)
@@ -392,9 +392,8 @@ class Supervisor:
                     total_bytes += os.lstat(f"{process.shim.directory}/{SPOOL}").st_blocks * 512
         return total_bytes
 
-    def _do_housekeeping(self) -> None:
-        """Update scratch directory records, and remove unused cgroups and directories. Runs every HOUSEKEEPING_S."""
-        self._loop.call_later(HOUSEKEEPING_S, self._do_housekeeping)
+    def _tidy_once(self) -> None:
+        """Update scratch directory records, and remove unused cgroups and directories."""
         for process in self._processes.values():
             process.renew_directory()
         if self._cgroups is not None:

@@ -92,10 +92,8 @@ async def test_crashes_during_calls_do_not_count_toward_startup_failure_limit(tm
         assert await harness.result("add", left=1) == 2
 
 
-async def test_processes_that_crash_on_startup_are_restarted_with_backoff(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+async def test_processes_that_crash_on_startup_are_restarted_with_backoff(tmp_path: Path, scale_time) -> None:
+    scale_time(0.01)
     async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
         bad = harness.context.socket + ".bad"
         os.mkfifo(bad)
@@ -109,10 +107,8 @@ async def test_processes_that_crash_on_startup_are_restarted_with_backoff(
 
 
 @pytest.mark.parametrize("handler", ["mood", "shared_mood"])
-async def test_call_during_backoff_waits_for_next_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, handler: str
-) -> None:
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.01)
+async def test_call_during_backoff_waits_for_next_start(tmp_path: Path, scale_time, handler: str) -> None:
+    scale_time(0.1)
     async with HandlerHarness(tmp_path, modules=("moody", "moody_shared")) as harness:
         assert await harness.result(handler) == "good"
         bad = harness.context.socket + ".bad"
@@ -136,8 +132,10 @@ async def test_call_that_waits_for_process_can_be_recalled(tmp_path: Path, handl
         assert (await harness.wait_finished(waiting)).outcome is Outcome.PREEMPTED
 
 
-async def test_crash_after_slow_import_counts_as_failed_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+async def test_crash_after_slow_import_counts_as_failed_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scale_time
+) -> None:
+    scale_time(0.01)
     monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.HEALTHY_UPTIME_S", 0.0)
     async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
         os.mkfifo(harness.context.socket + ".bad")
@@ -174,12 +172,12 @@ async def test_pool_whose_processes_all_crash_on_startup_fails_waiting_calls(tmp
 
 
 async def test_waiting_call_fails_if_machine_cannot_start_processes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scale_time
 ) -> None:
     def out_of_descriptors(*args: object, **kwargs: object) -> None:
         raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
 
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.01)
+    scale_time(0.1)
     async with HandlerHarness(tmp_path, modules=("moody",)) as harness:
         monkeypatch.setattr("taskd.worker.runner.handlers.pool.Child", out_of_descriptors)
         _, waiting = harness.start_all(harness.launch_request("crash"), harness.launch_request("mood"))
@@ -188,9 +186,9 @@ async def test_waiting_call_fails_if_machine_cannot_start_processes(
 
 
 async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, scale_time
 ) -> None:
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+    scale_time(0.01)
     async with HandlerHarness(tmp_path, modules=("moody", "staged")) as harness:
         bad = harness.context.socket + ".bad"
         os.mkfifo(bad)
@@ -206,9 +204,9 @@ async def test_earlier_crash_loop_does_not_fail_calls_while_a_healthy_process_is
 
 
 async def test_crash_loop_fails_calls_while_an_older_process_is_finishing_its_last_call(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, scale_time
 ) -> None:
-    monkeypatch.setattr("taskd.worker.runner.handlers.process_manager.BACKOFF_S_MIN", 0.001)
+    scale_time(0.01)
     async with HandlerHarness(tmp_path, processes=2, modules=("moody", "staged")) as harness:
         mark = tmp_path / "mark"
         lingering = harness.start("stubborn", mark=str(mark))

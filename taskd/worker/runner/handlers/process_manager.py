@@ -18,6 +18,7 @@ import msgspec
 from taskd.client.handler.declaration import LoadFailure
 from taskd.core.tasks.spec import ErrorInfo, error_info
 from taskd.protocol.messages import HandlerInfo
+from taskd.util.system.time_scale import scaled
 from taskd.worker.runner.base import log_runner_event
 from taskd.worker.runner.handlers.child import Child
 from taskd.worker.runner.handlers.messages import Ready, Setup
@@ -362,7 +363,7 @@ class ProcessManager:
         if self._respawn_timer is not None:
             self._respawn_timer.cancel()
         delay_s = min(BACKOFF_S_MIN * 2 ** min(self._failed_start_count, 16), BACKOFF_S_MAX)
-        self._respawn_timer = self._loop.call_later(delay_s, self._resume_starting)
+        self._respawn_timer = self._loop.call_later(scaled(delay_s), self._resume_starting)
 
     def _report_crash_loop(self, error: ErrorInfo) -> None:
         if not self.broken_code and not any(child.can_accept_calls for child in self.children):

@@ -29,6 +29,7 @@ from taskd.files.upload import DeliveryProgress, SnapshotUpload, StoreConnection
 from taskd.protocol.messages import DirectorySnapshot
 from taskd.util.formats.sizes import format_size
 from taskd.util.formats.values import format_duration
+from taskd.util.system.time_scale import scaled
 from taskd.worker.supervisor import process_tree
 from taskd.worker.supervisor.shim.pause import PauseController
 from taskd.worker.supervisor.shim.task_files import AttemptDirectory
@@ -82,7 +83,7 @@ class Snapshotter:
         self._started_at = time.monotonic()
         self._last_snapshot_at = self._started_at
         # A program can redo its last minute, but not a manual repair.
-        self._first_due_at = self._started_at + (0.0 if transfer.resume.is_repaired else SNAPSHOT_INTERVAL_S)
+        self._first_due_at = self._started_at + (0.0 if transfer.resume.is_repaired else scaled(SNAPSHOT_INTERVAL_S))
         self._delay_reason = ""  # why the last snapshot failed, or why the next one must wait
         self._is_uploading = False
         self._largest_part_text = ""  # describes the largest part of the directory
@@ -119,7 +120,7 @@ class Snapshotter:
 
     def overdue_reason(self) -> str:
         """Return why the next snapshot is long overdue, or "" if it is not."""
-        if time.monotonic() < self._last_snapshot_at + SNAPSHOT_INTERVAL_S + OVERDUE_S:
+        if time.monotonic() < self._last_snapshot_at + scaled(SNAPSHOT_INTERVAL_S + OVERDUE_S):
             return ""
         reason = self._delay_reason or ("the upload is slow" if self._is_uploading else "reading its files is slow")
         duration = format_duration(OVERDUE_S)
@@ -191,12 +192,12 @@ class Snapshotter:
             # The first snapshot reads everything, such as a downloaded data set. That should not delay the second.
             is_first = has_succeeded and self.latest is not None and self.latest.number == 1
             cost_s = self.pauses.total_s if is_first else self._cost_s() - cost_before_s
-            affordable_at = started_at + cost_s / SNAPSHOT_SHARE
-            due_at = max(
-                affordable_at,
-                self._last_snapshot_at + SNAPSHOT_INTERVAL_S if has_succeeded else time.monotonic() + RETRY_S,
-            )
-            if has_succeeded and due_at > self._last_snapshot_at + OVERDUE_S - QUIET_WAIT_S:
+            affordable_at = started_at + scaled(cost_s / SNAPSHOT_SHARE)
+            if has_succeeded:
+                due_at = max(affordable_at, self._last_snapshot_at + scaled(SNAPSHOT_INTERVAL_S))
+            else:
+                due_at = max(affordable_at, time.monotonic() + scaled(RETRY_S))
+            if has_succeeded and due_at > self._last_snapshot_at + scaled(OVERDUE_S - QUIET_WAIT_S):
                 self._record_delay("more frequent snapshots would cost more than 5% of the task's time")
         if self._quiet_wait_window is not None:
             self._wait_for_quiet_stop(*self._quiet_wait_window)
@@ -233,7 +234,7 @@ class Snapshotter:
         started_at = time.monotonic()
 
         def is_quiet(activity: int) -> bool:
-            return self._activity_history.is_quiet(activity, (time.monotonic() - started_at) / QUIET_WAIT_S)
+            return self._activity_history.is_quiet(activity, (time.monotonic() - started_at) / scaled(QUIET_WAIT_S))
 
         self._chunks.discard_stale_packs(store)
         while True:
@@ -249,7 +250,7 @@ class Snapshotter:
                         self._capture.require_unchanged()
                         break
             wasted_s = self._cost_s() - cost_before_s
-            if self._is_stopping.wait(max(self._sample_interval_s, wasted_s / SNAPSHOT_SHARE)):
+            if self._is_stopping.wait(max(self._sample_interval_s, scaled(wasted_s / SNAPSHOT_SHARE))):
                 raise TaskdError("the attempt is stopping")
             store.on_bytes_read(0)  # Raises if the upload was aborted meanwhile.
         self._is_uploading = True
@@ -342,7 +343,7 @@ def with_full_store_timeout(wait: Wait) -> Wait:
         nonlocal full_since
         if isinstance(error, DiskFull):
             full_since = min(full_since, time.monotonic())
-            if time.monotonic() > full_since + STORE_SPACE_WAIT_S:
+            if time.monotonic() > full_since + scaled(STORE_SPACE_WAIT_S):
                 raise error
         wait(error)
 
