@@ -5,6 +5,7 @@ import os
 import pwd
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
@@ -196,10 +197,11 @@ async def test_incomplete_body_times_out(service: FakeService, path: Path, monke
 
 async def test_reuploading_existing_archive_works_without_expect_100_continue(service: FakeService, path: Path) -> None:
     content = bytes(1 << 20)
+    target = f"/v1/files/{sha256(content).hexdigest()}"
     async with connected(service, path, body_bytes_max=1000) as http:
         for _ in range(2):
-            assert await http.request("PUT", "/v1/files/name", content) == (200, {"copies": 1})
-        http.send("GET", "/v1/files/name")
+            assert await http.request("PUT", target, content) == (200, {"copies": 1})
+        http.send("GET", target)
         assert (await http.read_response())[2] == content
 
 

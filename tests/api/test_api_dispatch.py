@@ -3,6 +3,7 @@
 import json
 import logging
 from collections.abc import AsyncIterator
+from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -86,7 +87,11 @@ async def test_node_local_endpoints_are_not_relayed_to_leader(route: Any) -> Non
     is_registration = route.path.startswith("/v1/node/services/")
     caller = ROOT if route.needs_admin or is_registration else Caller("alice", False, may_pause=True)
     body = {"url": "http://127.0.0.1/"} if is_registration and route.method == "PUT" else None
-    status, _ = await follower.call(route.method, target.replace("{id}", "shop"), body, caller)
+    name = "shop"
+    if route.path.startswith(("/v1/files/", "/v1/streams/")):
+        name = sha256(b"tar").hexdigest()
+        follower.archives[name] = b"tar"
+    status, _ = await follower.call(route.method, target.replace("{id}", name), body, caller)
     assert status == 200
     assert follower.relayed == []
 

@@ -84,6 +84,7 @@ async def test_changed_handler_defaults_are_no_conflict(service: FakeService) ->
 )
 async def test_compared_dependencies(service: FakeService, first: Any, second: Any, is_same: bool) -> None:
     a, b = [await service.add({"argv": ["true"], "name": "step"}) for _ in range(2)]
+    service.now += 1  # Among simultaneous submissions, `last` prefers a task to an array.
     sweep = await service.add({"argv": ["true"], "array": {"numbers": "1-2"}})
 
     def body(after: list[str]) -> Any:

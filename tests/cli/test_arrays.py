@@ -253,7 +253,7 @@ def test_from_toml_submits_tasks_with_dependencies(taskd: Taskd, daemon: FakeDae
     assert scan["at"] == datetime(2026, 12, 17, 3).astimezone().isoformat()
     assert scan["array"] == {"numbers": "1-4"}
     assert (result.code, len(result.out.split())) == (1, 3)
-    for text in ("(fetch): succeeded", "(scan): 0 succeeded, 4 failed", "6 of 6  2 succeeded  4 failed", ".2 failed"):
+    for text in ("(fetch): succeeded", "(scan): 4 failed", "6 of 6  2 succeeded  4 failed", ".2 failed"):
         assert text in result.err
     assert "2 succeeded  4 failed" in taskd("wait", "--label", f"run={run}").err
     assert taskd("wait", "--label", f"run={run}").code == 1, "it had failed before the wait began"

@@ -52,6 +52,10 @@ def test_queue_commands_preserve_unspecified_settings(taskd: Taskd, daemon: Fake
         == "gpu: at most 8 running; no unfinished task uses this queue\n"
     )
     assert taskd("queue", "pause", "gup").out == "gup: paused; no unfinished task uses this queue; did you mean gpu?\n"
+    taskd("submit", "--queue", "gpu", "--", "hold")
+    daemon.service.is_busy = True
+    for queue in ("gpu", "gpu", "gup", "gup"):
+        taskd("submit", "--queue", queue, "--", "true")
     assert taskd("queue", "remove", "gup").out == "gup no longer has any settings; 2 waiting tasks may start now\n"
     assert taskd("queue", "pause", "gpu").out == "gpu: paused; 1 running, 2 tasks waiting\n"
     assert taskd("queue", "set", "gpu", "--priority", "3").code == 0

@@ -467,6 +467,8 @@ def test_set_queue_changes_only_given_settings(client: Client, daemon: FakeDaemo
     assert client.set_queue("gpu", max_concurrent=8).max_concurrent == 8
     assert client.set_queue("gpu", priority=2).max_concurrent == 8
     assert client.set_queue("gpu", max_concurrent=None).max_concurrent is None
+    for _ in range(2):
+        client.submit_command(["true"], queue="gpu", delay="1h")
     assert [(queue.name, queue.priority, queue.waiting) for queue in client.queues()] == [("gpu", 2, 2)]
 
 

@@ -1,10 +1,15 @@
-"""An in-memory cluster behind the API, whose tasks change state only when a test says so."""
+"""An in-memory cluster behind the API, whose tasks change state only when a test says so.
+
+tests/conformance compares it with the daemon, and lists the methods that only record calls or return canned data.
+"""
 
 import asyncio
+import re
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, nullcontext
+from hashlib import sha256
 from typing import Any, Literal
-from uuid import UUID
 
 import msgspec
 from msgspec.structs import asdict, replace
@@ -29,12 +34,15 @@ from taskd.api.time_slicing import TimeSlicer
 from taskd.core.effects import Change
 from taskd.core.events import NewTask
 from taskd.core.tasks.archives import AbsentArchives
-from taskd.core.tasks.arrays import ArrayTaskBuilder, array_task_id, array_task_id_prefix, is_array, is_array_task
+from taskd.core.tasks.arrays import ArrayTaskBuilder, array_size, array_task_id, is_array, is_array_task
 from taskd.core.tasks.checkpoints import record_snapshots
+from taskd.core.tasks.history import FAILED_CALL, NOT_RETAINED, compute_retention_mark
 from taskd.core.tasks.id_times import list_position
-from taskd.core.tasks.queue_settings import decode_queue_settings
+from taskd.core.tasks.job_numbers import SLURM_JOB, job_number
+from taskd.core.tasks.queue_settings import QueueSettings, decode_queue_settings
 from taskd.core.tasks.schedule import Access, ScheduledRun, watermark_name
 from taskd.core.tasks.spec import (
+    FINAL,
     Attempt,
     Outcome,
     Record,
@@ -81,7 +89,9 @@ from taskd.schema.cluster import (
 from taskd.schema.services import ServiceList
 from taskd.schema.tasks import Explanation, NodeFit, ProgressView
 from taskd.store.base import Query
+from taskd.store.searches import find_latest_submission, has_labels, task_id_range
 from taskd.store.usage import UsageColumns, UsagePage, UsageQuery, WorkerSize, sum_usage
+from taskd.util.formats.limits import ARCHIVE_NAME_PATTERN
 from tests.sim.disk import count_array_tasks
 
 NOW_UTC = 1_800_000_000.0
@@ -89,6 +99,14 @@ TERM = Term(3, 7, 99)
 ALICE = Caller("alice", False)
 BOB = Caller("bob", False)
 ROOT = Caller("root", True)
+
+# In any other state, the reason depends on placement, which the fake does not model.
+_REASON_BY_STATE = {
+    TaskState.SCHEDULED: "BeginTime",
+    TaskState.WAITING: "Dependency",
+    TaskState.RUNNING: "Running",
+    TaskState.CANCELLING: "Cancelling",
+}
 
 
 class FakeWatch:
@@ -171,9 +189,9 @@ class FakeService:
         self.provisional_leaders: set[int] = set()  # Leaders whose decisions may be superseded.
         self.node = self.cluster = self.tasks = self
         self.stored: dict[bytes, TaskRow] = {}
-        self.counts: dict[bytes, dict[str, int]] = {}  # task counts of unfinished arrays
+        self.counts: dict[bytes, dict[str, int]] = {}  # Replaces the task counts of these arrays.
         self.reports: dict[bytes, ProgressView] = {}  # progress of running tasks
-        self.wait_reason = "busy"  # Reported by explain().
+        self.wait_reason = ""  # Replaces the text that explain() reports.
         self.watches: list[FakeWatch] = []
         self.has_waiter = asyncio.Event()  # Set when a request waits for a task.
         self.nodes_by_id: dict[int, NodeView] = {7: node_view(7, "head", ["scheduler"]), 8: node_view(8, "worker-a")}
@@ -199,6 +217,7 @@ class FakeService:
         self.revoked: set[str] = set()  # Users and token IDs.
         self.now = NOW_UTC
         self._last = 0
+        self._job_count = 0
 
     # -- Test controls -------------------------------------------------------------------------------------------------
 
@@ -309,13 +328,22 @@ class FakeService:
         row = self.stored[raw_id(task_id)]
         record = decode_record(row.record)
         state = change(record)
-        finished_s = self.now_utc() if state.is_final else 0.0
+        now_utc = self.now_utc()
         record.decided = CommitId(TERM, 6) if state.is_final else None
-        changes = {"state": int(state), "changed_s": self.now_utc(), "finished_s": finished_s, "record": encode(record)}
-        row = self.stored[row.id] = msgspec.structs.replace(row, **changes)
+        row = replace(row, state=int(state), changed_s=now_utc, finished_s=0.0, record=encode(record))
         if state.is_final:
+            mark = compute_retention_mark(decode_spec(row.spec), record, state, now_utc)
+            row = replace(row, finished_s=now_utc, notability=NOT_RETAINED if is_array_task(row.id) else mark)
             for watch in list(self.watches):
                 watch.notify(change_from_row(row))
+        self.stored[row.id] = row
+        for node in list(self.nodes_by_id.values()):
+            if node.state == "draining" and not self._has_active_attempt(node.node_id):
+                self.change_node(node.node_id, state="drained")
+
+    def _has_active_attempt(self, node_id: int) -> bool:
+        attempts = (decode_record(row.record).active_attempt for row in self.stored.values())
+        return any(attempt is not None and attempt.worker == node_id for attempt in attempts)
 
     # -- Service -------------------------------------------------------------------------------------------------------
 
@@ -388,32 +416,60 @@ class FakeService:
     async def submit(
         self, tasks: list[NewTask], run: ScheduledRun | None = None, *, may_use_reserve: bool = False
     ) -> Receipt:
-        if run is not None:
-            self.marks[run.owner, watermark_name("ran", run)] = run.at_utc
         if self.submit_error is not None:
             raise self.submit_error
+        if run is not None:
+            self.marks[run.owner, watermark_name("ran", run)] = run.at_utc
         self.submissions.append(list(tasks))
         known = {task.id for task in tasks if task.id in self.stored}
         for task in tasks:
             if task.id not in known:
-                self.stored[task.id] = row_of(task)
+                self.stored[task.id] = row_of(self._with_job_number(task))
             if original := self.stored.get(task.spec.retry_of):
-                self.stored[original.id] = replace(original, retried_as=task.id)
+                is_superseded_call = original.notability == FAILED_CALL and not is_array(original.id)
+                mark = NOT_RETAINED if is_superseded_call else original.notability
+                self.stored[original.id] = replace(original, retried_as=task.id, notability=mark)
         return Receipt(known, self.durability)
+
+    def _with_job_number(self, task: NewTask) -> NewTask:
+        if task.spec.software != SLURM_JOB:
+            return task
+        spec = replace(task.spec, job_number=job_number(self._job_count, leader_index=0))
+        self._job_count += 1 + (array_size(spec.array) if spec.array is not None else 0)
+        return NewTask(task.id, spec, encode(spec))
 
     async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
         if self.cancel_error is not None:
             raise self.cancel_error
-        unfinished = [task_id for task_id in ids if not TaskState(self.stored[task_id].state).is_final]
+        unfinished = [task_id for task_id in ids if self.stored[task_id].state not in FINAL]
         for task_id in unfinished:
-            self.change(id_text(task_id), TaskState.CANCELLED)
+            self._cancel(self.stored[task_id])
         return unfinished
+
+    def _cancel(self, row: TaskRow) -> None:
+        """Request cancellation. A task stays unfinished until its attempt finishes, and an array until its tasks do."""
+        state = TaskState.CANCELLING if decode_record(row.record).active_attempt else TaskState.CANCELLED
+        if row.state == TaskState.OPEN:
+            for array_task in self._unfinished_array_tasks(row.id):
+                self._cancel(array_task)
+            if self._unfinished_array_tasks(row.id):
+                state = TaskState.OPEN
+        self.change(id_text(row.id), state, cancel_requested=True)
+
+    def _unfinished_array_tasks(self, array: bytes) -> list[TaskRow]:
+        return [row for row in self.stored.values() if _is_in_array(row, array) and row.state not in FINAL]
 
     async def drain(self, node_id: int, reason: str | None) -> None:
         view = self.nodes_by_id[node_id]
         if "worker" not in view.roles:
             raise NotFound(f"no worker has node ID {node_id}")
-        self.change_node(node_id, state="up" if reason is None else "drained", drain_reason=reason or "")
+        if not _is_connected(view):
+            state = view.state
+        elif reason is None:
+            state = "up"
+        else:
+            state = "draining" if self._has_active_attempt(node_id) else "drained"
+        self.change_node(node_id, state=state, drain_reason=reason or "")
 
     async def reload(self) -> Reloaded:
         return Reloaded([])
@@ -432,7 +488,7 @@ class FakeService:
         return self.service_list
 
     async def forget(self, node_id: int) -> None:
-        if self.nodes_by_id[node_id].state != "lost":
+        if _is_connected(self.nodes_by_id[node_id]):
             raise Conflict("the node is connected: stop taskd there first")
         self.node_views.remove(self.nodes_by_id.pop(node_id))
 
@@ -449,7 +505,8 @@ class FakeService:
         return {task_id: self.stored[task_id].state for task_id in ids if task_id in self.stored}
 
     def progress(self, array: bytes) -> dict[str, int] | None:
-        return self.counts.get(array)
+        row = self.stored.get(array)
+        return self._count(row) if row is not None and row.state == TaskState.OPEN else None
 
     def delayed_tasks(self) -> dict[bytes, bytes]:
         return {}
@@ -462,6 +519,9 @@ class FakeService:
         return None if is_hidden else self.reports.get(id)
 
     async def count(self, array: TaskRow) -> dict[str, int]:
+        return self._count(array)
+
+    def _count(self, array: TaskRow) -> dict[str, int]:
         states, _ = count_array_tasks(self.stored, array.id)
         counts = [states.get(state, 0) for state in range(max(TaskState) + 1)]
         return self.counts.get(array.id) or asdict(compute_progress(decode_spec(array.spec), counts))
@@ -470,14 +530,14 @@ class FakeService:
         return self.signer.digests(text)
 
     async def ids_with_suffix(self, suffix: str, limit: int) -> list[bytes]:
-        return [task_id for task_id in sorted(self.stored, reverse=True) if task_id.hex().endswith(suffix)][:limit]
+        ids = (task_id for task_id in self.stored if task_id.hex().endswith(suffix) and not is_array_task(task_id))
+        return sorted(ids, reverse=True)[:limit]
 
     async def jobs(self, number: int, limit: int) -> list[bytes]:
         return sorted((row.id for row in self.stored.values() if row.job_number == number), reverse=True)[:limit]
 
     async def newest(self, owner: str, *, only_arrays: bool) -> bytes | None:
-        owned_ids = [row.id for row in self.stored.values() if row.owner == owner and not is_array_task(row.id)]
-        return max((task_id for task_id in owned_ids if is_array(task_id) or not only_arrays), default=None)
+        return await find_latest_submission(self, owner, self.now_utc(), only_arrays=only_arrays)
 
     async def watch(self, ids: list[bytes]) -> FakeWatch:
         return FakeWatch(self, ids)
@@ -489,13 +549,20 @@ class FakeService:
         row = self.stored.get(id)
         if row is None or TaskState(row.state).is_final:
             return None
-        fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
-        return Explanation(
-            id_text(id), TaskState(row.state).display_name, "Resources", self.wait_reason, 0, None, [fit]
+        state = TaskState(row.state)
+        if_queued = self.explain_spec(decode_spec(row.spec))
+        return replace(
+            if_queued,
+            id=id_text(id),
+            state=state.display_name,
+            reason=_REASON_BY_STATE.get(state, if_queued.reason),
+            text=self.wait_reason or if_queued.text,
+            until=decode_record(row.record).due_utc or None,
         )
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
-        return Explanation("", "queued", "Resources", "every worker is busy", None, None, [])
+        fit = NodeFit(8, "worker-a", False, True, "all 2 slots are busy")
+        return Explanation("", "queued", "Resources", "every worker is busy", 0, None, [fit])
 
     async def requeue(self, keys: list[AttemptKey]) -> list[bytes]:
         return [key.task_id for key in keys]
@@ -544,10 +611,17 @@ class FakeService:
         return {row.name: row.value for row in self.named_rows.values() if row.kind == "queue"}
 
     def queues(self) -> list[QueueView]:
-        default = QueueView("", max_concurrent=None, paused=False, priority=0, running=1, waiting=2)
+        running, waiting = Counter[str](), Counter[str]()
+        for row in self.stored.values():
+            if row.state == TaskState.OPEN:
+                waiting[row.queue] += self._count(row)["unmaterialized"]
+            elif row.state not in FINAL:
+                counter = running if decode_record(row.record).active_attempt else waiting
+                counter[row.queue] += 1
+        settings = {name: decode_queue_settings(value) for name, value in self.settings.items()}
         return [
-            replace(default, name=name, **asdict(decode_queue_settings(fields)))
-            for name, fields in self.settings.items()
+            QueueView(name, running=running[name], waiting=waiting[name], **asdict(settings.get(name, QueueSettings())))
+            for name in sorted({*settings, *(running + waiting)})
         ]
 
     def limits(self) -> list[LimitView]:
@@ -573,7 +647,7 @@ class FakeService:
         self.open_streams += 1
         try:
             while (event := await self.event_queue.get()) is not None:
-                if event_filter.matches(event.kind, UUID(event.id).bytes if event.id else b""):
+                if passes_filter(event, event_filter):
                     yield [event]
         finally:
             self.open_streams -= 1
@@ -597,8 +671,13 @@ class FakeService:
         return b"taskd_is_leader 1\n"
 
     async def put_archive(self, caller: Caller, name: str, upload: StreamedBody) -> ApiResponse:
+        if not re.fullmatch(ARCHIVE_NAME_PATTERN, name):
+            raise NotFound("invalid archive name")
         if name not in self.archives:
-            self.archives[name] = b"".join([part async for part in upload.parts])
+            content = b"".join([part async for part in upload.parts])
+            if sha256(content).hexdigest() != name:
+                raise Conflict(f"the uploaded bytes do not match {name}")
+            self.archives[name] = content
         return ApiResponse(body=b'{"copies":1}')
 
     async def read_stream(self, caller: Caller, name: str) -> ApiResponse:
@@ -614,9 +693,12 @@ class FakeService:
         return nullcontext({})
 
     async def get_archive(self, caller: Caller, name: str) -> ApiResponse:
+        if name not in self.archives:
+            raise NotFound(f"the archive {name} is not stored")
+
         async def parts() -> AsyncIterator[bytes]:
             try:
-                yield self.archives.get(name, b"")
+                yield self.archives[name]
             finally:
                 self.download_ended.set()
 
@@ -675,7 +757,6 @@ def _sort_key(row: TaskRow, query: Query) -> bytes:
 
 
 def _matches(row: TaskRow, query: Query) -> bool:
-    labels = decode_spec(row.spec).labels
     return (
         (not query.states or row.state in query.states)
         and not (query.skips_retried and row.retried_as and not is_array(row.id))
@@ -684,29 +765,50 @@ def _matches(row: TaskRow, query: Query) -> bool:
         and (not query.types or row.type in query.types)
         and (not query.owners or row.owner in query.owners)
         and (not query.names or row.name in query.names)
-        and all(labels.get(name) == value for name, value in query.labels)
+        and has_labels(row.spec, query.labels)
         and (
             not query.after_prefixes
             or any(it.id.startswith(query.after_prefixes) for it in decode_spec(row.spec).after)
         )
         and (not query.before or _sort_key(row, query) < query.before)
-        and (
-            is_array_task(row.id) and array_task_id_prefix(row.id) == array_task_id_prefix(query.array)
-            if query.array
-            else query.with_array_tasks or not is_array_task(row.id)
-        )
+        and _is_of_listed_kind(row, query)
     )
+
+
+def _is_of_listed_kind(row: TaskRow, query: Query) -> bool:
+    if query.array:
+        return _is_in_array(row, query.array)
+    if query.with_array_tasks:
+        return True
+    return is_array(row.id) if query.only_arrays else not is_array_task(row.id)
+
+
+def _is_in_array(row: TaskRow, array: bytes) -> bool:
+    first, upper_bound = task_id_range(array)
+    return first <= row.id < upper_bound
+
+
+def _is_connected(view: NodeView) -> bool:
+    return view.state not in ("lost", "stopped")
+
+
+def passes_filter(event: EventView, event_filter: EventFilter) -> bool:
+    return event_filter.matches(event.kind, raw_id(event.id))
 
 
 def row_of(task: NewTask) -> TaskRow:
     spec = task.spec
-    state = TaskState.OPEN if spec.array is not None else TaskState.QUEUED
-    if spec.after or spec.not_before_utc > spec.submitted_s:
-        state = TaskState.WAITING if spec.after else TaskState.SCHEDULED
-    record = encode(Record([], due_utc=spec.not_before_utc))
+    if spec.after and not is_array_task(task.id):
+        state = TaskState.WAITING
+    elif spec.not_before_utc > spec.submitted_s and not is_array_task(task.id):
+        state = TaskState.SCHEDULED
+    else:
+        state = TaskState.OPEN if spec.array is not None else TaskState.QUEUED
+    record = encode(Record([], due_utc=spec.not_before_utc if state is TaskState.SCHEDULED else 0.0))
     return TaskRow(
         task.id, int(state), spec.priority, spec.queue, spec.type, spec.name, spec.owner, spec.submitted_s,
         spec.submitted_s, 0.0, TERM.epoch, TERM.node_id, TERM.boot, 1, task.spec_bytes, record,
+        job_number=spec.job_number,
     )  # fmt: skip
 
 

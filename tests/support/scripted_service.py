@@ -1,6 +1,6 @@
 """A FakeService whose tasks run by themselves, on a cluster of the scheduler `head` and the worker `arm`.
 
-A task's type, or the first word of its command, selects its behavior. Start times and dependencies are ignored.
+A task's type, or the first word of its command, selects its behavior.
 
     echo             handler: returns params["value"]
     fail             handler: raises ValueError("no luck")
@@ -12,11 +12,13 @@ A task's type, or the first word of its command, selects its behavior. Start tim
     timeout, expire  command: times out or expires
     true             command: exit code 0
 
-Any other task stays queued.
+Any other task stays queued. There are no timers and no placement: a start time never arrives, a retry has no backoff,
+and a task starts regardless of slots, constraints, limits, and the settings of its queue or array.
 """
 
 import asyncio
 import time
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Literal
 
@@ -27,15 +29,25 @@ from taskd.api.service import Caller, Receipt
 from taskd.client.ids import new_id
 from taskd.core.events import NewTask
 from taskd.core.tasks.arrays import indexes_from
+from taskd.core.tasks.retry import allowed_retries, count_failures
 from taskd.core.tasks.schedule import ScheduledRun
-from taskd.core.tasks.spec import FINAL, ErrorInfo, Outcome, Report, TaskSpec, TaskState, decode_spec
-from taskd.protocol.messages import id_text
+from taskd.core.tasks.spec import (
+    FINAL,
+    ErrorInfo,
+    Outcome,
+    Report,
+    TaskSpec,
+    TaskState,
+    decode_record,
+    decode_spec,
+)
+from taskd.protocol.messages import TaskRow, id_text
 from taskd.schema.cluster import ClusterView, EventFilter, EventView, NodeView, SchedulerView
 from taskd.schema.live import Live, LiveNode
 from taskd.schema.problems import ProblemView
 from taskd.schema.tasks import Explanation, NodeFit
 from taskd.version import VERSION
-from tests.support.fake_service import FakeService, raw_id
+from tests.support.fake_service import FakeService, passes_filter, raw_id
 
 HEAD, ARM = 1, 2  # node IDs
 
@@ -71,12 +83,12 @@ class ScriptedService(FakeService):
         self.node_views = [_HEAD, _ARM]
         self.explanations: list[dict[str, Any]] = []  # fields of the next explanations; the last repeats
         self.durabilities: list[Literal["local", "replicated"]] = ["replicated"]  # likewise, per submission
-        self.event_views: list[EventView] = []  # Every subscriber receives all of them.
+        self.event_views: list[EventView] = []  # Every subscriber receives those that pass its filter.
         self.should_end_events = True  # close the stream after those
         self.runs_as_owner: bool | None = None  # reported for the worker in plans
         self.is_busy = False  # new tasks wait for `run_queued`
         self._status = _CLUSTER
-        self._queued: list[bytes] = []
+        self._queued: deque[bytes] = deque()
         self._written: dict[tuple[bytes, str], bytes] = {}  # by task and stream
         self._changed = asyncio.Condition()
 
@@ -87,9 +99,6 @@ class ScriptedService(FakeService):
 
     async def run_queued(self) -> None:
         self.is_busy = False
-        for task_id in self._queued:
-            self._run_task(task_id)
-        self._queued.clear()
         await self._settle()
 
     async def release(self, result: Any) -> None:
@@ -115,11 +124,10 @@ class ScriptedService(FakeService):
     # -- Task behavior -------------------------------------------------------------------------------------------------
 
     def _run_task(self, task_id: bytes) -> None:
-        if self.stored[task_id].state in FINAL:
+        if self.stored[task_id].state not in (TaskState.QUEUED, TaskState.OPEN, TaskState.RETRYING):
             return
         spec = decode_spec(self.stored[task_id].spec)
         if spec.array is not None:
-            self.change(id_text(task_id), TaskState.OPEN)
             for array_task in self.write(id_text(task_id), *indexes_from(spec.array, 0)):
                 self._run_task(raw_id(array_task))
             return
@@ -141,7 +149,7 @@ class ScriptedService(FakeService):
             case ["timeout"]:
                 self._finish(task_id, Report(signal=15), Outcome.TIMEOUT, TaskState.TIMED_OUT)
             case ["expire"]:
-                self.change(id_text(task_id), TaskState.EXPIRED)
+                self.change(id_text(task_id), TaskState.EXPIRED, reason="it did not start before its deadline")
             case ["true", *_]:
                 self._exit(task_id, 0, [])
 
@@ -162,20 +170,68 @@ class ScriptedService(FakeService):
     def _finish(
         self, task_id: bytes, report: Report, outcome: Outcome = Outcome.OK, state: TaskState = TaskState.SUCCEEDED
     ) -> None:
-        out, err = self._printed(task_id, "stdout"), self._printed(task_id, "stderr")
+        row = self.stored[task_id]
+        record = decode_record(row.record)
+        out, err = (self._printed(task_id, stream) for stream in ("stdout", "stderr"))
+        if record.cancel_requested:
+            # A command that exits with 0 after SIGTERM has not completed its work.
+            outcome = Outcome.SIGNAL if report.signal else Outcome.PREEMPTED
+            state = TaskState.CANCELLED
+        elif outcome is not Outcome.OK and count_failures(record) < allowed_retries(decode_spec(row.spec), record):
+            state = TaskState.RETRYING
+            self._written[task_id, "stdout"] = self._written[task_id, "stderr"] = b""
+            self._queued.append(task_id)
         report = replace(report, stdout_tail=out, stdout_bytes=len(out), stderr_tail=err, stderr_bytes=len(err))
         self.finish(
             id_text(task_id), replace(report, memory_peak_bytes=12 << 20, cpu_s=0.5), outcome, state, worker=ARM
         )
 
     async def _settle(self) -> None:
-        """Finish the arrays whose tasks have all finished, and notify waiters."""
-        for array in self._in_state(TaskState.OPEN):
-            count = await self.count(self.stored[array])
-            if not count["queued"] + count["running"]:
-                state = TaskState.FAILED if count["failed"] else TaskState.SUCCEEDED
-                self.change(id_text(array), state, reason=f"{count['succeeded']} succeeded, {count['failed']} failed")
+        """Advance all tasks until nothing changes, and notify waiters."""
+        before = None
+        while before != self.stored:
+            before = self.stored.copy()
+            while self._queued and not self.is_busy:
+                self._run_task(self._queued.popleft())
+            for array in self._in_state(TaskState.OPEN):
+                self._finish_array_if_done(self.stored[array])
+            for dependent in self._in_state(TaskState.WAITING):
+                self._check_dependencies(dependent)
         await self.notify()
+
+    def _finish_array_if_done(self, array: TaskRow) -> None:
+        count = self._count(array)
+        if count["unmaterialized"] + count["queued"] + count["running"]:
+            return
+        if count["succeeded"] == count["total"]:
+            state = TaskState.SUCCEEDED
+        else:
+            state = TaskState.CANCELLED if decode_record(array.record).cancel_requested else TaskState.FAILED
+        reason = ", ".join(f"{count[name]} {name}" for name in ("succeeded", "failed", "cancelled") if count[name])
+        self.change(id_text(array.id), state, reason=reason)
+
+    def _check_dependencies(self, task_id: bytes) -> None:
+        """Cancel a waiting task if one of its conditions has failed, or release it if all are met."""
+        spec = decode_spec(self.stored[task_id].spec)
+        finished = [
+            (condition, upstream)
+            for condition in spec.after
+            if (upstream := self.stored.get(condition.id)) and upstream.state in FINAL
+        ]
+        for condition, upstream in finished:
+            has_succeeded = None if decode_record(upstream.record).is_skipped else upstream.state == TaskState.SUCCEEDED
+            if not condition.is_satisfied(has_succeeded):
+                is_skipped = has_succeeded is not False
+                self.change(id_text(task_id), TaskState.CANCELLED, reason_code="dependency", is_skipped=is_skipped)
+                return
+        if len(finished) < len(spec.after):
+            return
+        now_utc = self.now_utc()
+        if (due_utc := max(spec.not_before_utc, now_utc + spec.delay_s)) > now_utc:
+            self.change(id_text(task_id), TaskState.SCHEDULED, due_utc=due_utc)
+        else:
+            self.change(id_text(task_id), TaskState.QUEUED if spec.array is None else TaskState.OPEN)
+            self._queued.append(task_id)
 
     def _in_state(self, *states: TaskState) -> list[bytes]:
         return [row.id for row in self.stored.values() if row.state in states]
@@ -194,18 +250,14 @@ class ScriptedService(FakeService):
         self.durability = _next_scripted(self.durabilities)
         receipt = await super().submit(tasks, run)
         self._queued += [task.id for task in tasks if task.id not in receipt.known]
-        await (self.notify() if self.is_busy else self.run_queued())
+        await self._settle()
         return receipt
 
     async def cancel(self, ids: list[bytes], user: str, *, is_by_id: bool) -> list[bytes]:
-        unfinished = [task_id for task_id in ids if self.stored[task_id].state not in FINAL]
-        for task_id in unfinished:
-            if decode_spec(self.stored[task_id].spec).argv == ("stubborn",):
-                self.change(id_text(task_id), TaskState.CANCELLING)
-            elif self.stored[task_id].state == TaskState.RUNNING:
-                self._finish(task_id, Report(signal=15), Outcome.SIGNAL, TaskState.CANCELLED)
-            else:
-                self.change(id_text(task_id), TaskState.CANCELLED)
+        unfinished = await super().cancel(ids, user, is_by_id=is_by_id)
+        for task_id in self._in_state(TaskState.CANCELLING):
+            if decode_spec(self.stored[task_id].spec).argv != ("stubborn",):
+                self._finish(task_id, Report(signal=15))
         await self._settle()
         return unfinished
 
@@ -215,6 +267,8 @@ class ScriptedService(FakeService):
         def has_update() -> bool:
             return len(self._printed(id, stream)) > offset or self.stored[id].state in FINAL
 
+        if offset < 0:
+            offset = max(0, len(self._printed(id, stream)) + offset)
         while True:
             if follow:
                 await self.wait_for(has_update)
@@ -224,28 +278,21 @@ class ScriptedService(FakeService):
             offset += len(data)
 
     async def explain(self, id: bytes) -> Explanation | None:
-        row = self.stored[id]
-        if row.state in FINAL:
-            return None
-        fields = _next_scripted(self.explanations) if self.explanations else {}
-        default = self.explain_spec(decode_spec(row.spec))
-        return replace(default, id=id_text(id), state=TaskState(row.state).display_name, **fields)
+        explanation = await super().explain(id)
+        if explanation is None or not self.explanations:
+            return explanation
+        return replace(explanation, **_next_scripted(self.explanations))
 
     def explain_spec(self, spec: TaskSpec) -> Explanation:
         text = "every worker that could run it is busy, and 3 tasks come first"
         fit = NodeFit(ARM, "arm", False, True, "all 4 slots are busy", runs_as_owner=self.runs_as_owner)
         return Explanation("", "queued", "Resources", text, 3, None, [fit])
 
-    async def drain(self, node_id: int, reason: str | None) -> None:
-        await super().drain(node_id, reason)
-        if reason is not None and self._in_state(TaskState.RUNNING):
-            self.change_node(node_id, state="draining")
-
     def status(self) -> ClusterView:
         return self._status
 
     async def events(self, event_filter: EventFilter) -> AsyncIterator[list[EventView]]:
-        yield self.event_views
+        yield [event for event in self.event_views if passes_filter(event, event_filter)]
         await self.wait_for(lambda: self.should_end_events)
 
     async def live(self, caller: Caller, /) -> AsyncIterator[bytes]:
