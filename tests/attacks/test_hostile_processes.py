@@ -12,6 +12,7 @@ import os
 import socketserver
 import sys
 import threading
+import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random
@@ -169,7 +170,7 @@ async def test_compromised_http_helper_process_cannot_block_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The HTTP helper process is untrusted: it runs taskd's code, but as the same user as tasks."""
-    context = WorkerContext(tmp_path, "", "0" * 32)
+    context = WorkerContext(tmp_path, "", uuid.uuid4().hex)
     supervisor = supervisor_client(context)
     await supervisor.open()
     calls = CallsAsTaskUser(context, supervisor)

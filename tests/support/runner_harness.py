@@ -174,7 +174,10 @@ class CommandHarness(AttemptRecorder):
 
 
 def supervisor_client(context: WorkerContext, user: str = "", configure: Configure | None = None) -> SupervisorClient:
-    """Return the client of a new worker for a dedicated supervisor."""
+    """Return the client of a new worker for a dedicated supervisor.
+
+    `context.worker` must be unique on this machine: a new supervisor kills all processes that carry its worker's ID.
+    """
     connect = Connect(VERSION, context.worker, base_environment(), user)
     return SupervisorClient(
         context.directory, connect, configure or Configure(), SupervisorSettings(str(context.directory), user)

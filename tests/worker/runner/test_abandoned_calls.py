@@ -1,6 +1,7 @@
 """A killed call keeps its place in its service's `max_concurrent`."""
 
 import asyncio
+import uuid
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
@@ -74,7 +75,7 @@ async def shop(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
     async with AsyncExitStack() as stack:
         calls: HalfClosingCalls = DirectCalls()
         if request.param == "in an HTTP process":
-            context = WorkerContext(tmp_path, "/nowhere", "0" * 32)
+            context = WorkerContext(tmp_path, "/nowhere", uuid.uuid4().hex)
             supervisor = supervisor_client(context)
             await supervisor.open()
             stack.push_async_callback(supervisor.close)

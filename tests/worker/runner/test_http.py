@@ -11,6 +11,7 @@ import signal
 import socket
 import struct
 import sys
+import uuid
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
@@ -506,7 +507,7 @@ async def test_configured_services_are_called_as_task_user_and_raw_urls_as_per_o
         "unshare", "--mount", "sh", "-c", with_pool, passwd, sys.executable, "-m", "taskd", "supervisor", *options
     )
     monkeypatch.setenv("TASKD_SUPERVISOR", f"{directory}/service.sock")
-    context = WorkerContext(directory, "/nowhere", "0" * 32)
+    context = WorkerContext(directory, "/nowhere", uuid.uuid4().hex)
     supervisor = supervisor_client(context)
     calls = HttpHarness(CallsAsTaskUser(context, supervisor))
     await calls.service.server.start_server()
@@ -530,7 +531,7 @@ async def test_configured_services_are_called_as_task_user_and_raw_urls_as_per_o
 @needs_root
 @pytest.mark.usefixtures("readable_python", "quick_hangs")
 async def test_worker_running_as_root_sends_http_requests_as_unprivileged_user(directory: Path) -> None:
-    context = WorkerContext(directory, "/nowhere", "0" * 32)
+    context = WorkerContext(directory, "/nowhere", uuid.uuid4().hex)
     supervisor = supervisor_client(context, USER)
     await supervisor.open()
     calls = HttpHarness(CallsAsTaskUser(context, supervisor))

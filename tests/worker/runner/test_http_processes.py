@@ -3,6 +3,7 @@
 import os
 import resource
 import signal
+import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -25,7 +26,7 @@ class Caller(AttemptRecorder):
 
     def __init__(self, directory: Path, service: RawService) -> None:
         super().__init__()
-        context = WorkerContext(directory, "/nowhere", "0" * 32)
+        context = WorkerContext(directory, "/nowhere", uuid.uuid4().hex)
         self.service = service
         self.supervisor = supervisor_client(context)
         self.runner = HttpRunner(self.on_progress, CallsAsTaskUser(context, self.supervisor))
