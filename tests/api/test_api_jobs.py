@@ -5,8 +5,8 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
-from taskd.client.ids import new_id
 from taskd.core.tasks.spec import decode_spec, encode
+from taskd.protocol.messages import id_text
 from tests.support.fake_service import BOB, FakeService, raw_id
 
 NUMBER = 100_000_420
@@ -34,7 +34,7 @@ async def test_slurm_job_number_resolves_to_job_and_its_array_tasks(service: Fak
 
 
 async def test_another_user_cannot_hijack_job_number(service: FakeService) -> None:
-    sent = new_id()
+    sent = id_text(service.new_task_id())
     array = await add_job(service, id=sent, array={"numbers": "1-3"})
     ends_like_the_number = f"{sent[:-9]}{NUMBER}"
     for task_id in (sent, ends_like_the_number):

@@ -5,7 +5,6 @@ from typing import Any
 
 import pytest
 
-from taskd.client.ids import new_id
 from taskd.core.tasks.spec import Condition, Outcome, Report, TaskState
 from taskd.protocol.messages import id_text
 from tests.support.fake_service import BOB, FakeService, raw_id
@@ -39,7 +38,7 @@ async def test_tasks_submitted_together_share_one_notification_task(service: Fak
 
 
 async def test_resent_submission_adds_no_second_notification_task(service: FakeService) -> None:
-    task = {**TASK, "id": new_id()}
+    task = {**TASK, "id": id_text(service.new_task_id())}
     first = await submit(service, task)
     assert await submit(service, task) == first
     assert (await service.call("POST", "/v1/tasks", task))[1]["existing"] == 1
