@@ -1,6 +1,7 @@
 """What a worker evicts when it is low on disk space, with real daemons, real file systems and two users."""
 
 import itertools
+import json
 import os
 import shutil
 import signal
@@ -362,7 +363,8 @@ def test_pending_retry_protects_directory_whose_snapshot_was_evicted(
         eventually(lambda: not list(node.home.glob("scheduler/files/" + "?" * 64)), 60)
         client.submit_command("head -c 20M /dev/urandom >out; fallocate -l 15M newer").result(60)
         run_pass(node, StoreEvictor.run_once)
-        assert "their space was needed" in taskd(f"show {newest.id}").stdout
+        stored = json.loads(taskd(f"show {newest.id} --json").stdout)["stored"]
+        assert [(files["kind"], files["status"]) for files in stored] == [("state", "evicted")]
 
         retry = training.retry()
         run_or_skip("fallocate", "-l", str(shutil.disk_usage(node.home).free - 35 * MIB), node.home / "other")
