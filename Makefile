@@ -35,7 +35,7 @@ PYTEST_BY_FILE = $(BIN)/pytest --dist loadfile --no-loadscope-reorder -r sEf
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help executables check test format docs demo sim venv clean test-all test-weekly list-suites coverage test-sample test-slow test-php test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
+.PHONY: help executables check test format docs demo sim venv clean test-queue test-daemons test-queue-faults test-queue-guides test-all test-weekly list-suites coverage test-sample test-slow test-php test-postgres test-faults test-applications test-web test-guest test-deploy test-pythons test-container test-windows test-others test-workflows test-trainings fuzz bench soak binary deb release picture web-pictures web-libs
 
 # Extra prerequisites of individual benchmarks and soak tests.
 NEEDS_celery := $(VENV)/.applications
@@ -48,12 +48,16 @@ NEEDS_real := executables
 
 # What `make test-all` runs. Each suite builds what it needs, because hosted CI runs them on separate machines.
 # A suite depends on every file, unless tests/suite_inputs.py lists its entry points.
-ALL_SUITES = check docs executables test demo sim fuzz test-slow test-php test-postgres test-applications test-web \
-	test-faults test-deploy test-guest test-pythons test-container test-windows test-others test-workflows test-trainings
+ALL_SUITES = check docs executables test demo sim fuzz test-daemons test-slow test-php test-postgres test-applications \
+	test-web test-faults test-deploy test-guest test-pythons test-container test-windows test-others test-workflows \
+	test-trainings
 SUITES ?= $(ALL_SUITES)
 ifneq ($(filter-out $(ALL_SUITES),$(SUITES)),)
 $(error unknown suite: $(filter-out $(ALL_SUITES),$(SUITES)); see `make list-suites`)
 endif
+
+# What `make test-queue` runs, with the suites that fail soonest first.
+QUEUE_SUITES = check test sim test-php test-postgres test-daemons test-queue-faults test-queue-guides
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
@@ -139,6 +143,16 @@ clean: ## Remove build output, caches and the virtual environment
 test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
+# Continues after a failure, and reuses no result.
+test-queue: ## The queue gate: all that a change to the service queue can break (30 min; root)
+	@$(GATE) --fresh $(QUEUE_SUITES)
+
+test-queue-faults: $(VENV)/.develops
+	$(BIN)/pytest -n $(FAULT_TEST_JOBS) --maxschedchunk 1 -r sEf -m sample -k test_calls tests/faults $(ARGS)
+
+test-queue-guides: executables | $(VENV)/.builds $(VENV)/.develops
+	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy/test_readme.py tests/install/deploy/test_php.py $(ARGS)
+
 # Continues after a failure, and skips the suites that have already passed with the same inputs.
 test-all: ## The release gate: every suite, or those in SUITES="…" (160 min)
 	@$(GATE) $(SUITES)
@@ -153,9 +167,12 @@ list-suites:
 coverage: $(VENV)/.develops ## Run test-all, and list untested lines
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
-# Includes projects and the installed service. `make check` runs test_layers.py, which reads every test file.
-test-slow: $(VENV)/.develops $(VENV)/.builds executables ## Real daemons, attacks and all mutants (45 min)
-	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not browser' --ignore tests/test_layers.py tests $(ARGS)
+# These two share the slow tests. `make check` runs test_layers.py, which reads every test file.
+test-daemons: $(VENV)/.develops ## The queue on real daemons, and all mutants (10 min)
+	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and queue and not browser' --ignore tests/test_layers.py tests $(ARGS)
+
+test-slow: $(VENV)/.develops $(VENV)/.builds executables ## The batch features and the installed service (35 min)
+	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not queue and not browser' tests $(ARGS)
 
 # Runs the package's own tests, and then the guide and the example behind nginx and php-fpm.
 test-php: $(VENV)/.develops ## The PHP package (1 min; PHP, Composer, PHPUnit, nginx)

@@ -12,6 +12,7 @@ from taskd.util.system import hangs, time_scale
 from tests.support import gate
 from tests.support.cluster import Daemon
 from tests.support.cpu_table import CpuTable
+from tests.support.queue_tests import is_queue_test
 from tests.support.worker_sessions import WorkerSessions
 
 CLEAN_UP_TIMEOUT_S = 30.0
@@ -78,13 +79,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for item in items:
         if quick.isdisjoint((item.path, *item.path.parents)):
             item.add_marker("slow")
+        if is_queue_test(os.path.relpath(item.path, config.rootpath / "tests")):
+            item.add_marker("queue")
         if item.get_closest_marker("sampled"):
             function = item.nodeid.partition("[")[0]
             if function in sampled:
                 item.add_marker("slow")
             sampled.add(function)
     # Start the slowest files first, so that they do not run alone at the end.
-    longest = ("test_booted", "test_machine_advice", "test_pauses")
+    longest = ("test_booted", "test_machine_advice", "test_partial_failures", "test_pauses", "test_problems")
     rank_by_directory = {"projects": 0, "e2e": 1, "sim": 1}
     items.sort(key=lambda item: (item.path.stem not in longest, rank_by_directory.get(item.path.parent.name, 2)))
 

@@ -28,6 +28,7 @@ ENTRY_POINTS = {
     "sim": ["tests/sim/__main__.py"],
     "test-applications": ["tests/applications/*"],
     "test-container": ["tests/others/container.py"],
+    "test-daemons": ["tests/*"],  # See _slow_test_modules.
     "test-deploy": ["tests/install/deploy/*"],
     "test-faults": ["tests/faults/*"],
     "test-guest": ["tests/guest/*"],
@@ -84,7 +85,7 @@ def inputs_of(suite: str, files: set[str]) -> set[str]:
     candidates = frozenset(name for name in files if not name.startswith("taskd/"))
     entry_files = set().union(*entries)
     try:
-        if suite == "test-slow":
+        if suite in ("test-daemons", "test-slow"):
             entry_files = _slow_test_modules(entry_files, candidates)
         reached = _reach(entry_files, candidates)
     except OSError, SyntaxError:

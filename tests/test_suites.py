@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.suite_inputs import ENTRY_POINTS, checkout_files, inputs_digest, inputs_of
+from tests.support.queue_tests import OUTSIDE_QUEUE
 
 ROOT = Path(__file__).parents[1]
 MAKEFILE = """
@@ -304,4 +305,11 @@ def test_makefile_lists_every_suite() -> None:
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
     (listed,) = re.findall(r"^ALL_SUITES = (.*)", makefile, re.MULTILINE)
     targets = set(re.findall(r"^(test[a-z-]*):", makefile, re.MULTILINE))
-    assert targets - set(listed.split()) == {"test-all", "test-sample", "test-weekly"}
+    assert targets - set(listed.split()) == {
+        "test-all", "test-queue", "test-queue-faults", "test-queue-guides", "test-sample", "test-weekly",
+    }  # fmt: skip
+
+
+def test_every_pattern_outside_the_queue_gate_matches_a_test() -> None:
+    names = [str(path.relative_to(ROOT / "tests")) for path in ROOT.glob("tests/**/test_*.py")]
+    assert [it for patterns in OUTSIDE_QUEUE.values() for it in patterns if not fnmatch.filter(names, it)] == []

@@ -177,5 +177,14 @@ _OMITTED_ROWS = {
 }
 CALL_TABLE |= {name: omitted_row(reason) for reason, names in _OMITTED_ROWS.items() for name in names.split()}
 
-# The faults that `-m sample` runs.
-CALL_SAMPLE = {"service-hangs", "leader_machine-gone", "worker-gone-restarted", "http_process-gone"}
+# The faults that `-m sample` and the queue gate run: one for each part that a call passes through.
+CALL_SAMPLE = {
+    "service-hangs",
+    "leader_machine-gone",
+    "worker_machine-gone",
+    "worker-gone-restarted",
+    "http_process-gone",
+    "leader_disk-full",
+    "worker_link-gone",
+    "postgresql-gone",
+}
