@@ -84,33 +84,34 @@ class ArchiveRetention:
         self._scan_lock = asyncio.Lock()  # Purging and pruning both change the marks of archives.
 
     async def purge_once(self, is_state_lost: Callable[[], bool]) -> float:
-        """Purge the expired archives, and return the pause until the next purge."""
-        return await self._scan(self.purge, PURGE_S, is_state_lost)
+        """Purge the expired archives, and return the pause until the next purge.
+
+        Nothing is deleted while the database's state is lost, because the tasks may be recovered.
+        """
+        if is_state_lost():
+            return self.interval_s(SNAPSHOT_PRUNE_S)  # The purge remains due.
+        return await self._scan(self.purge, PURGE_S) or PURGE_S
 
     async def prune_snapshots_once(self, is_state_lost: Callable[[], bool]) -> float:
-        """Mark and delete superseded snapshots, and return the pause until the next pass."""
+        """Mark and delete superseded snapshots unless the state is lost, and return the pause until the next pass."""
         prune = partial(self._snapshot_pruner.prune, self._files.access.store, self._store, self._metadata)
-        return min(await self._scan(prune, SNAPSHOT_PRUNE_S, is_state_lost), PURGE_S)
+        pause_s = None if is_state_lost() else await self._scan(prune, SNAPSHOT_PRUNE_S)
+        return min(pause_s or self.interval_s(SNAPSHOT_PRUNE_S), PURGE_S)
 
     def interval_s(self, default_s: float) -> float:
         """Return the pause between scans, which is less than `default_s` if `finished_age_max` is short."""
         age_max_s = self._files.server.config.scheduler.finished_age_max or inf
         return max(INTERVAL_S_MIN, min(default_s, age_max_s / 10))
 
-    async def _scan(
-        self, scan: Callable[[], Awaitable[None]], default_s: float, is_state_lost: Callable[[], bool]
-    ) -> float:
-        """Run one scan, and return the pause until the next, which grows if this one was slow.
-
-        Nothing is deleted while the database's state is lost, because the tasks may be recovered.
-        """
+    async def _scan(self, scan: Callable[[], Awaitable[None]], default_s: float) -> float | None:
+        """Run one scan. Return the pause until the next, which grows if this one was slow, or None if it failed."""
         async with self._scan_lock:
             started_at = monotonic()
             try:
-                if not is_state_lost():
-                    await scan()
+                await scan()
             except (OSError, StoreError, Unavailable, Overloaded) as error:
                 log("error", "cannot delete expired task files", reason=str(error))
+                return None
         return max(self.interval_s(default_s), (monotonic() - started_at) / DUTY_CYCLE_MAX)
 
     async def _make_expiry_check(self) -> Callable[[TaskRow], bool]:
@@ -173,8 +174,9 @@ class ArchiveRetention:
                     elif name in classification.evictable:
                         if name in expired:
                             await asyncio.to_thread(archives.retire, name, *classification.evictable[name])
-                    elif name in classification.deletable or monotonic() - self._unreferenced_since[name] >= scaled(
-                        UNREFERENCED_TTL_S
+                    elif (
+                        name in classification.deletable
+                        or monotonic() - self._unreferenced_since[name] >= UNREFERENCED_TTL_S
                     ):
                         self._unreferenced_since.pop(name, None)
                         await asyncio.to_thread(archives.purge, name)

@@ -1,6 +1,6 @@
-"""The jobs that run for as long as a daemon does, and how often each makes a pass.
+"""The background jobs of a daemon's roles, and how often each makes a pass.
 
-The jobs that watch a connection or a socket file start together with it, in startup.py.
+A job that belongs to one component, such as the mesh or a socket, starts with it. Search for `periodic.every`.
 """
 
 from taskd.api.server import socket_file

@@ -56,7 +56,7 @@ class Availability:
     def apply_to(self, offer: Offer, hours: tuple[str, ...]) -> Offer:
         """Return the offer, with zero slots and a reason if this worker is paused, unhealthy or outside its `hours`.
 
-        Records the hours and the reason, so that `watch` can detect when a new offer is due.
+        Records the hours and the reason, so that `run_once` can detect when a new offer is due.
         """
         self._hours = hours
         self._offered_code, self._offered_reason = self._unavailability()

@@ -343,7 +343,7 @@ def with_full_store_timeout(wait: Wait) -> Wait:
         nonlocal full_since
         if isinstance(error, DiskFull):
             full_since = min(full_since, time.monotonic())
-            if time.monotonic() > full_since + scaled(STORE_SPACE_WAIT_S):
+            if time.monotonic() > full_since + STORE_SPACE_WAIT_S:
                 raise error
         wait(error)
 
