@@ -25,7 +25,7 @@ from suite_inputs import inputs_digest
 RESULTS = Path("build/suites")
 SUITE_TIMEOUT = "2h"  # A hanging suite must not block the others.
 INTERRUPTED = 130
-NARROWING_VARIABLES = ("ARGS", "N", "PYTEST_ADDOPTS", "SEEDS")
+NARROWING_VARIABLES = ("ARGS", "FUZZ_SEEDS", "N", "PYTEST_ADDOPTS", "SEEDS", "TASKD_TESTS_EXAMPLES")
 _PYTEST_COUNTS = re.compile(r"^(\d+ [a-z]+(?:, \d+ [a-z]+)*) in [\d.]+s", re.MULTILINE)
 _PYTEST_FAILURES = re.compile(r"^(?:FAILED|ERROR) \S+\.py\b.*", re.MULTILINE)
 
@@ -98,6 +98,7 @@ def options_of(arguments: argparse.Namespace) -> dict[str, str]:
     """The environment variables that decide what a suite tests. A result is reused only for the same values."""
     inherited = (*NARROWING_VARIABLES, "PYTHON", "SEED", "VENV")
     return {
+        "EUID": str(os.geteuid()),  # Some tests are skipped without root.
         "STRICT": "1" if arguments.strict else "",
         "WEEKLY": "1" if arguments.weekly else "",
         **{name: os.environ[name] for name in inherited if name in os.environ},
