@@ -15,6 +15,10 @@ VARIABLE = "STEPPABLE"
 TIMEOUT_S = 60.0
 
 
+class NoSuchJob(Exception):
+    """The daemon does not run this job."""
+
+
 def steppable():
     """Return the environment for daemons whose passes a test runs."""
     return {VARIABLE: "1"}
@@ -35,7 +39,8 @@ def held(daemon, job):
             daemon.request("GET", f"/v1/files/{'0' * 64}")  # Any request starts the file server.
         connection.connect(_address(daemon.process.pid, job))
         connection.sendall(f"{job.__qualname__}\n".encode())
-        assert connection.recv(100) == b"done", f"the daemon does not run {job.__qualname__}"
+        if connection.recv(100) != b"done":
+            raise NoSuchJob(job.__qualname__)
         yield
 
 
