@@ -151,7 +151,8 @@ test-queue-faults: $(VENV)/.develops
 	$(BIN)/pytest -n $(FAULT_TEST_JOBS) --maxschedchunk 1 -r sEf -m sample -k test_calls tests/faults $(ARGS)
 
 test-queue-guides: executables | $(VENV)/.builds $(VENV)/.develops
-	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy/test_readme.py tests/install/deploy/test_php.py $(ARGS)
+	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf \
+		tests/install/deploy/test_php.py tests/install/deploy/test_readme.py tests/install/deploy/test_services.py $(ARGS)
 
 # Continues after a failure, and skips the suites that have already passed with the same inputs.
 test-all: ## The release gate: every suite, or those in SUITES="…" (160 min)

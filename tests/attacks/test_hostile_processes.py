@@ -151,7 +151,7 @@ def check_cluster_survives(cluster: Replicas, service: str, kind: str, seeds: ra
 
 
 @pytest.mark.timeout(120 + 10 * SEEDS)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [pytest.param(it, marks=[pytest.mark.queue] if it == "http" else []) for it in KINDS])
 def test_hostile_process_cannot_harm_worker_or_other_users(cluster: Replicas, service: str, kind: str) -> None:
     check_cluster_survives(cluster, service, kind, range(SEEDS))
 
@@ -165,6 +165,7 @@ def test_hostile_python_function_task_cannot_hang_worker_or_exhaust_its_resource
     )
 
 
+@pytest.mark.queue
 @pytest.mark.timeout(120 + 2 * SEEDS)
 async def test_compromised_http_helper_process_cannot_block_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -1,6 +1,7 @@
 """Divides the slow tests between `make test-daemons`, which is part of the queue gate, and `make test-slow`.
 
-A test belongs to the gate unless it is listed here, so that a new test of the service queue cannot be forgotten.
+A test belongs to the gate unless it is listed here, so that a new test of the service queue cannot be forgotten. To
+include single tests of a listed file, mark them `queue`.
 """
 
 from fnmatch import fnmatch
