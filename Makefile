@@ -56,8 +56,8 @@ ifneq ($(filter-out $(ALL_SUITES),$(SUITES)),)
 $(error unknown suite: $(filter-out $(ALL_SUITES),$(SUITES)); see `make list-suites`)
 endif
 
-# What `make test-queue` runs, with the suites that fail soonest first.
-QUEUE_SUITES = check test sim test-php test-postgres test-daemons test-queue-faults test-queue-guides
+# What `make test-queue` runs. `test` and `test-daemons` include the simulator.
+QUEUE_SUITES = check test-postgres test test-php test-daemons test-queue-faults test-queue-guides
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
@@ -143,16 +143,16 @@ clean: ## Remove build output, caches and the virtual environment
 test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
-# Continues after a failure, and reuses no result.
-test-queue: ## The queue gate: all that a change to the service queue can break (30 min; root)
-	@$(GATE) --fresh $(QUEUE_SUITES)
+# Continues after a failure, and reuses no result. The first two suites leave a core free for the last one's executable.
+test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (30 min; root)
+	@$(MAKE) --silent executables & trap wait EXIT; $(GATE) --fresh $(QUEUE_SUITES)
 
 test-queue-faults: $(VENV)/.develops
 	$(BIN)/pytest -n $(FAULT_TEST_JOBS) --maxschedchunk 1 -r sEf -m sample -k test_calls tests/faults $(ARGS)
 
 test-queue-guides: executables | $(VENV)/.builds $(VENV)/.develops
 	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf \
-		tests/install/deploy/test_php.py tests/install/deploy/test_readme.py tests/install/deploy/test_services.py $(ARGS)
+		tests/install/deploy/test_php.py tests/install/deploy/test_readme.py $(ARGS)
 
 # Continues after a failure, and skips the suites that have already passed with the same inputs.
 test-all: ## The release gate: every suite, or those in SUITES="…" (160 min)
@@ -169,7 +169,7 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # These two share the slow tests. `make check` runs test_layers.py, which reads every test file.
-test-daemons: $(VENV)/.develops ## The queue on real daemons, and all mutants (10 min)
+test-daemons: $(VENV)/.develops ## The queue on real daemons, and all mutants (13 min)
 	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and queue and not browser' --ignore tests/test_layers.py tests $(ARGS)
 
 test-slow: $(VENV)/.develops $(VENV)/.builds executables ## The batch features and the installed service (35 min)

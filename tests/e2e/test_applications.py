@@ -344,6 +344,7 @@ def test_daemon_running_as_pid_1_reaps_orphans_and_exits_on_sigterm(tmp_path: Pa
         assert app.daemon.wait_exit() == 0
 
 
+@pytest.mark.queue
 def test_queue_rate_limit_holds_across_repeated_failovers(tmp_path: Path) -> None:
     calls: list[float] = []
 

@@ -60,6 +60,7 @@ def test_handler_import_error_is_reported(fresh: Cluster, tmp_path: Path) -> Non
     assert_healthy(head)
 
 
+@pytest.mark.queue
 def test_worker_health_warnings_in_cluster_status_survive_leader_failover(tmp_path: Path) -> None:
     (tmp_path / "taskd.toml").write_text('[worker.software]\ntorch = "/no/such/venv"')
     with replicas(tmp_path, 2, 0) as lab:
@@ -105,6 +106,7 @@ def test_status_counts_running_tasks_of_paused_worker(fresh: Cluster) -> None:
     head.ok("POST", "/v1/tasks/cancel", {"ids": [task]})
 
 
+@pytest.mark.queue
 def test_lost_worker_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start()
@@ -250,6 +252,7 @@ def test_worker_that_fails_array_tasks_is_reported(fresh: Cluster, tmp_path: Pat
     assert_healthy(head)
 
 
+@pytest.mark.queue
 def test_parent_child_slot_deadlock_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh, {"TASKD_WORKER_SLOTS": "1"})
     head.submit({"shell": f"{sys.executable} -m taskd run -n -- true"})
@@ -261,6 +264,7 @@ def test_parent_child_slot_deadlock_is_reported(fresh: Cluster) -> None:
 @pytest.mark.usefixtures("altered")
 # The problem takes 15 s to appear, `doctor` waits 30 s for its task, and CLEAR_TIMEOUT_S follows.
 @pytest.mark.timeout(240)
+@pytest.mark.queue
 def test_task_stuck_despite_free_slot_is_reported(fresh: Cluster) -> None:
     head, address = start_head(fresh)
     worker = add_worker(fresh, address).start(env={"STUCK_RUN_QUEUE": "stuck"})

@@ -9,6 +9,7 @@ from fnmatch import fnmatch
 # Patterns below tests/, by the subject that keeps these tests out of the gate.
 OUTSIDE_QUEUE = {
     "commands": [
+        "attacks/test_command_line.py",
         "attacks/test_hostile_processes.py",
         "attacks/test_output_limit.py",
         "attacks/test_submitters.py",
@@ -20,6 +21,8 @@ OUTSIDE_QUEUE = {
         "e2e/test_interactive.py",
         "e2e/test_missing_prerequisites.py",
         "e2e/test_quoting.py",
+        "e2e/test_restarts.py",
+        "e2e/test_returning_worker.py",
         "e2e/test_termination.py",
         "worker/runner/test_output.py",
         "worker/supervisor/*",
@@ -61,6 +64,8 @@ OUTSIDE_QUEUE = {
     "Python functions": [
         "attacks/test_handlers.py",
         "client/handler/*",
+        "e2e/advice/test_api_advice.py",
+        "e2e/test_applications.py",
         "e2e/test_executor*",
         "e2e/test_python_tasks.py",
         "worker/runner/test_handlers_*",
@@ -70,11 +75,14 @@ OUTSIDE_QUEUE = {
     "Slurm": ["e2e/advice/test_slurm_advice.py", "e2e/test_sbatch_advice.py", "e2e/test_slurm*"],
     "GPUs": ["e2e/test_devices.py", "e2e/test_gpu_faults.py"],
     "notifications": ["e2e/advice/test_notification_advice.py", "e2e/test_notifications.py"],
-    "forming a cluster": [
+    "setting up a cluster": [
         "e2e/test_cluster_name.py",
         "e2e/test_default_socket.py",
         "e2e/test_discovery.py",
         "e2e/test_key_rotation.py",
+        "e2e/test_lost_state.py",
+        "e2e/test_problems.py",
+        "e2e/test_remote.py",
         "e2e/test_rolling_upgrade.py",
     ],
     "installation": [

@@ -259,5 +259,6 @@ def test_fix_suggested_in_handler_declaration_error_message_works(bash: Bash, tm
 
 
 @pytest.mark.parametrize("name", REQUESTS)
+@pytest.mark.queue
 def test_fix_suggested_in_http_api_error_message_works(bash: Bash, name: str) -> None:
     assert_advice_fixes(REQUESTS[name], lambda line: bash(CURL + line))
