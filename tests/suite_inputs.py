@@ -53,6 +53,7 @@ _SLOW_MARK = re.compile(rb"""mark(\.|er\(["'])(slow|sampled)""")
 _WITH_OWN_DOCS = {"tests/projects/test_file_sets.py", "tests/worker/supervisor/test_task_paths.py"}
 # REPOSITORY_TESTS in the Makefile, which the slow suites leave out.
 _RUN_BY_CHECK = {f"tests/test_{name}.py" for name in ("layers", "messages", "names", "suites")}
+_TEST_SELECTION = "tests/support/queue_tests.py"  # It names tests without reading them, and every suite imports it.
 _PATH_FUNCTIONS = {"Path", "glob", "join", "joinpath", "rglob", "with_name"}
 
 
@@ -127,7 +128,8 @@ def _referenced_files(name: str, source: bytes, candidates: frozenset[str]) -> f
     tree = ast.parse(source)
     modules = {"__init__", "conftest", *_imported_modules(tree)}
     paths = {f"{module.replace('.', '/')}.py" for module in modules}
-    paths |= {os.path.normpath(path).lstrip("./") for path in _named_paths(tree)} - {""}
+    if name != _TEST_SELECTION:
+        paths |= {os.path.normpath(path).lstrip("./") for path in _named_paths(tree)} - {""}
     if name in _WITH_OWN_DOCS:
         paths.discard("docs")
     index = _files_by_path(candidates)

@@ -301,6 +301,16 @@ def test_strict_mode_fails_skipped_tests_and_weekly_mode_enables_weekly_tests(
     )
 
 
+@pytest.mark.skipif(not (ROOT / ".git").exists(), reason="requires a git checkout")
+def test_editing_one_test_reruns_only_suites_that_can_run_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+    files = checkout_files()
+    slow, quick = "tests/e2e/test_bash_parity.py", "tests/daemon/test_addresses.py"
+    assert {slow, quick} <= files
+    assert inputs_of("test-daemons", files) & {slow, quick} == {slow}
+    assert inputs_of("test-postgres", files) & {slow, quick} == set()
+
+
 def test_makefile_lists_every_suite() -> None:
     makefile = (ROOT / "Makefile").read_text().replace("\\\n", "")
     (listed,) = re.findall(r"^ALL_SUITES = (.*)", makefile, re.MULTILINE)
