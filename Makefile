@@ -147,7 +147,7 @@ test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules 
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
 # Continues after a failure, and reuses no result. The first two suites leave a core free for the last one's executable.
-test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (30 min; root)
+test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (33 min; root, .ci/setup)
 	@$(MAKE) --silent executables & trap wait EXIT; $(GATE) --fresh $(QUEUE_SUITES)
 
 test-queue-faults: $(VENV)/.develops
