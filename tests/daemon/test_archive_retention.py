@@ -4,6 +4,7 @@ import os
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +12,8 @@ from msgspec.structs import replace
 from taskd.core import events as ev
 from taskd.core.tasks.arrays import array_task_id
 from taskd.core.tasks.spec import Condition, FilesSpec
+from taskd.daemon.archive_retention import PURGE_S, SNAPSHOT_PRUNE_S
+from taskd.errors import StoreError
 from taskd.fileserver.schedulers import Cluster
 from taskd.store.base import Query
 from tests.support.cluster import free_port
@@ -239,3 +242,19 @@ async def test_clean_from_other_scheduler_keeps_input_files_of_task_that_finishe
     lab.world.exit_task(task)
     await lab.leader.retention.purge()
     assert set(lab.leader.stored_sizes()) == {needed}
+
+
+async def test_purge_is_skipped_but_stays_due_while_state_is_lost(lab, monkeypatch):
+    retention = lab.running[0].retention
+    monkeypatch.setattr(retention, "purge", AsyncMock())
+    assert await retention.purge_once(is_state_lost=lambda: True) == SNAPSHOT_PRUNE_S
+    retention.purge.assert_not_called()
+    assert await retention.purge_once(is_state_lost=lambda: False) >= PURGE_S
+    retention.purge.assert_awaited_once()
+
+
+@pytest.mark.parametrize("error", [OSError("read-only file system"), StoreError("database is locked")])
+async def test_failed_purge_is_tried_again_after_the_full_interval(lab, monkeypatch, error):
+    retention = lab.running[0].retention
+    monkeypatch.setattr(retention, "purge", AsyncMock(side_effect=error))
+    assert await retention.purge_once(is_state_lost=lambda: False) == PURGE_S
