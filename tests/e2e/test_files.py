@@ -4,13 +4,13 @@ import hashlib
 import json
 import os
 import signal
-from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 from taskd.cli.main import run as taskd
 from tests.support.cluster import Cluster, Daemon, UnixConnection, eventually
+from tests.support.file_server_pid import find_file_server_pid
 from tests.support.replicas import replicas
 
 CONTENT = bytes(range(256)) * 4000
@@ -65,27 +65,17 @@ def test_admin_can_list_and_clean_file_store(tmp_path: Path, capsys: pytest.Capt
         assert (at_leader.exists(), at_standby.exists()) == (False, False)
 
 
-def file_server_pid(daemon: Daemon) -> int:
-    """Return the PID of the file server of a daemon started with TEST_HOME."""
-    home = f"TEST_HOME={daemon.home}\0".encode()
-    for path in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):
-            if b"taskd.fileserver.main" in (path / "cmdline").read_bytes() and home in (path / "environ").read_bytes():
-                return int(path.name)
-    raise AssertionError("file server not found")
-
-
 def test_stored_files_remain_available_after_file_server_kill_reload_and_daemon_restart(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
-    head = cluster.add("head", "scheduler", env={"TASKD_NETWORK_MDNS": "false", "TEST_HOME": f"{tmp_path}/head"})
+    head = cluster.add("head", "scheduler", env={"TASKD_NETWORK_MDNS": "false"})
     try:
         head.start()
         assert eventually(lambda: request_archive(head, "PUT", CONTENT)[0] == 200)
-        first = file_server_pid(head)
+        first = find_file_server_pid(head)
         os.kill(first, signal.SIGKILL)
         eventually(lambda: not Path(f"/proc/{first}").exists())  # A dying process may still accept a connection.
         assert request_archive(head, "GET") == (200, CONTENT)
-        second = file_server_pid(head)
+        second = find_file_server_pid(head)
         head.signal(signal.SIGHUP)  # Restarts the file server so that it picks up new keys and settings.
         eventually(lambda: "configuration reloaded" in head.log.read_text())
         eventually(lambda: not Path(f"/proc/{second}").exists())

@@ -15,6 +15,7 @@ from taskd.client import Client
 from taskd.scheduler.replication.flaps import FLAPPING_LOSSES
 from taskd.worker.supervisor.process_tree import children, read_command_line
 from tests.support.cluster import Cluster, Daemon, eventually
+from tests.support.file_server_pid import file_server_pids, find_file_server_pid
 from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.problems import assert_healthy, assert_shown, problems_of
 from tests.support.replicas import Replicas, leader_at, replicas
@@ -22,7 +23,6 @@ from tests.support.runner_harness import needs_root
 
 ADD = {"type": "add", "params": {"left": 1, "right": 2}}
 RECOVERY_S = 60.0
-FILE_SERVER_MODULE = b"taskd.fileserver.main"
 
 
 def child_of(daemon: Daemon, module: bytes) -> int:
@@ -51,7 +51,7 @@ def made(fresh: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Clu
 
 
 def test_submission_survives_hung_file_server(made: Cluster, tmp_path: Path) -> None:
-    os.kill(child_of(made.head, FILE_SERVER_MODULE), signal.SIGSTOP)
+    os.kill(find_file_server_pid(made.head), signal.SIGSTOP)
     run_with_a_new_file(made.head, tmp_path)
     assert_healthy(made.head)
 
@@ -59,14 +59,14 @@ def test_submission_survives_hung_file_server(made: Cluster, tmp_path: Path) -> 
 def test_crash_looping_file_server_is_reported(made: Cluster, tmp_path: Path) -> None:
     worker = made.daemons[1]
     for count in range(1, FLAPPING_LOSSES + 1):
-        os.kill(child_of(worker, FILE_SERVER_MODULE), signal.SIGKILL)
+        os.kill(find_file_server_pid(worker), signal.SIGKILL)
         eventually(lambda count=count: worker.log.read_text().count("the file server exited") == count)
         run_with_a_new_file(made.head, tmp_path)
     assert_shown(made.head, "file_server", "keeps exiting")
 
 
 def test_file_server_out_of_descriptors_is_reported(made: Cluster) -> None:
-    process = child_of(made.head, FILE_SERVER_MODULE)
+    process = find_file_server_pid(made.head)
     _, hard = resource.prlimit(process, resource.RLIMIT_NOFILE)
     resource.prlimit(process, resource.RLIMIT_NOFILE, (len(os.listdir(f"/proc/{process}/fd")), hard))
     assert_shown(made.head, "file_server", "Too many open files")
@@ -95,9 +95,7 @@ def test_socket_that_cannot_be_recreated_is_reported(made: Cluster, tmp_path: Pa
 def suspend_file_server(standby: Daemon, client: Client) -> int:
     """Send SIGSTOP to a standby's file server and return its PID."""
     client.files.store(b"This starts the file servers.")
-    process = eventually(
-        lambda: [pid for pid in children(standby.process.pid) if FILE_SERVER_MODULE in read_command_line(pid)]
-    )[0]
+    process = eventually(lambda: file_server_pids(standby))[0]
     os.kill(process, signal.SIGSTOP)
     return process
 
@@ -125,7 +123,7 @@ def test_submission_does_not_block_on_unresponsive_standby(tmp_path: Path) -> No
 def test_file_server_that_keeps_hanging_is_restarted_and_reported(made: Cluster, tmp_path: Path) -> None:
     worker = made.daemons[1]
     for count in (1, 2):
-        os.kill(child_of(worker, FILE_SERVER_MODULE), signal.SIGSTOP)
+        os.kill(find_file_server_pid(worker), signal.SIGSTOP)
         eventually(lambda count=count: worker.log.read_text().count("restarting it") == count, RECOVERY_S)
         run_with_a_new_file(made.head, tmp_path)
     assert_shown(made.head, "file_server", "is not responding")
