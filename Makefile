@@ -56,9 +56,6 @@ ifneq ($(filter-out $(ALL_SUITES),$(SUITES)),)
 $(error unknown suite: $(filter-out $(ALL_SUITES),$(SUITES)); see `make list-suites`)
 endif
 
-# The tests of the repository itself, which `make check` runs. They read nearly every file.
-REPOSITORY_TESTS = tests/test_layers.py tests/test_messages.py tests/test_names.py tests/test_suites.py
-
 # What `make test-queue` runs. `test` and `test-daemons` include the simulator.
 QUEUE_SUITES = check test-postgres test test-php test-daemons test-queue-faults test-queue-guides
 
@@ -91,7 +88,7 @@ help:
 
 ##@ Every day
 
-# Also checks the direction of imports, and that every top-level name is used. Takes seconds.
+# Also checks the direction of imports, and that every top-level name is used.
 check: $(VENV)/.develops $(WEB)/node_modules ## Lint, and check formatting, types and generated files
 	$(BIN)/ruff check .
 	@$(BIN)/ruff format --check --quiet . || { echo "run: make format"; exit 1; }
@@ -102,8 +99,7 @@ check: $(VENV)/.develops $(WEB)/node_modules ## Lint, and check formatting, type
 		else echo "npm is not installed: ESLint skipped"; [ -z "$(STRICT)" ]; fi
 	$(BIN)/python packaging/pins.py --check
 	@cd $(WEB) && sha256sum --check --quiet libraries.sha256 || { echo "run: make web-libs"; exit 1; }
-	$(BIN)/pytest $(REPOSITORY_TESTS) \
-		tests/test_docs.py::test_generated_pages_are_not_stale tests/interface tests/scenarios
+	$(BIN)/pytest tests/repository tests/test_docs.py::test_generated_pages_are_not_stale tests/interface tests/scenarios
 	@PATH="$$PATH:$(CURDIR)/build/tools/bin"; \
 		if command -v actionlint >/dev/null; then actionlint .github/workflows/*.yml; \
 		else echo "actionlint is not installed: skipped"; [ -z "$(STRICT)" ]; fi
@@ -173,7 +169,7 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines
 
 # These two share the slow tests.
 test-daemons: $(VENV)/.develops ## The queue on real daemons, and all mutants (13 min)
-	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and queue and not browser' $(REPOSITORY_TESTS:%=--ignore %) tests $(ARGS)
+	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and queue and not browser' tests $(ARGS)
 
 test-slow: $(VENV)/.develops $(VENV)/.builds executables ## The batch features and the installed service (35 min)
 	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not queue and not browser' tests $(ARGS)

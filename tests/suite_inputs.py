@@ -51,8 +51,6 @@ SELECTIVE = re.compile(
 _SLOW_MARK = re.compile(rb"""mark(\.|er\(["'])(slow|sampled)""")
 # These tests create a directory named docs, which is not the manual.
 _WITH_OWN_DOCS = {"tests/projects/test_file_sets.py", "tests/worker/supervisor/test_task_paths.py"}
-# REPOSITORY_TESTS in the Makefile, which the slow suites leave out.
-_RUN_BY_CHECK = {f"tests/test_{name}.py" for name in ("layers", "messages", "names", "suites")}
 _TEST_SELECTION = "tests/support/queue_tests.py"  # It names tests without reading them, and every suite imports it.
 _PATH_FUNCTIONS = {"Path", "glob", "join", "joinpath", "rglob", "with_name"}
 
@@ -102,7 +100,7 @@ def _slow_test_modules(names: set[str], candidates: frozenset[str]) -> set[str]:
     code = fnmatch.filter(candidates - {"tests/conftest.py"}, "tests/*.py")
     marking = {name for name in code if _SLOW_MARK.search(Path(name).read_bytes())}
     modules = set()
-    for name in filter(_TEST_MODULE.fullmatch, names - _RUN_BY_CHECK):
+    for name in filter(_TEST_MODULE.fullmatch, names):
         path = PurePath(name)
         is_collected = not any(fnmatch.filter(path.parent.parts, pattern) for pattern in settings["norecursedirs"])
         is_quick = any(map(path.is_relative_to, settings["testpaths"]))

@@ -331,7 +331,7 @@ def test_fast_test_suite_does_not_import_helpers_that_start_real_clusters(pytest
 def test_no_session_scoped_fixtures_in_subdirectories():
     """Files are assigned to processes at random, and a browser's event loop would break later async tests."""
     paths = (ROOT / "tests").glob("*/**/*.py")
-    assert [name_of(path) for path in paths if 'scope="session"' in path.read_text()] == []
+    assert [name_of(path) for path in paths if re.search(r"scope=['\"]session", path.read_text())] == []
 
 
 def test_every_layer_has_modules_and_every_module_a_layer():

@@ -13,7 +13,7 @@ import pytest
 from tests.suite_inputs import ENTRY_POINTS, checkout_files, inputs_digest, inputs_of
 from tests.support.queue_tests import OUTSIDE_QUEUE
 
-ROOT = Path(__file__).parents[1]
+ROOT = Path(__file__).parents[2]
 MAKEFILE = """
 .PHONY: docs
 good:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-PACKAGE = Path(__file__).parent.parent / "taskd"
+PACKAGE = Path(__file__).parents[2] / "taskd"
 # Identifiers that hold human-readable text.
 TEXT = r"(message|problem|advice|reason|rejection|warning|detail|\w+_reason)"
 MESSAGE_EXPRESSION = re.compile(
