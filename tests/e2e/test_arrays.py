@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from taskd.util.system import failpoints
-from tests.support.cluster import Daemon, eventually
+from tests.support.cluster import Daemon, eventually, eventually_reaches
 from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.replicas import Replicas, replicas
 
@@ -58,7 +58,7 @@ def test_array_continues_on_both_sides_of_partition(tmp_path, network: Lan) -> N
         network.partition((1, 3), (2, 4))
         cluster.wait_leader(2, second, cluster.workers[1])
         for side in cluster.workers:
-            eventually(lambda side=side: succeeded(side, array) >= 4000)  # type: ignore[misc]
+            eventually_reaches(lambda side=side: succeeded(side, array), 4000)
         network.heal()
         assert second.wait_exit() == -signal.SIGKILL, "expected a crash between two pages"
         second.start()

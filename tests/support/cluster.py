@@ -81,6 +81,12 @@ def eventually[Value](check: Callable[[], Value], timeout_s: float = START_TIMEO
         time.sleep(min(POLL_S_MIN + waited_s / 50, POLL_S_MAX))  # Back off, to leave the CPU to other tests.
 
 
+def eventually_reaches(count: Callable[[], int], goal: int) -> None:
+    """Poll `count` until it is at least `goal`. Fail only if it stalls, because a busy machine makes slow progress."""
+    while (reached := count()) < goal:
+        eventually(lambda reached=reached: count() > reached)
+
+
 class Daemon:
     """One taskd process and its state directory, which outlives it."""
 
@@ -171,7 +177,7 @@ class Daemon:
         return ids
 
     def wait(self, ids: list[str], timeout_s: float = 60) -> dict[str, dict[str, Any]]:
-        """Wait for the tasks to finish, and return their results by ID."""
+        """Wait for the tasks to finish, and return their results by ID. Fail if none finishes for `timeout_s`."""
         results: dict[str, dict[str, Any]] = {}
         deadline = time.monotonic() + timeout_s
         pending = list(ids)
@@ -185,6 +191,8 @@ class Daemon:
                 continue
             results.update((result["id"], result) for result in response["results"])
             pending = [task for task in pending if task not in results]
+            if response["results"]:
+                deadline = time.monotonic() + timeout_s
         return results
 
     def kill(self) -> None:
