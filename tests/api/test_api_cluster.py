@@ -27,12 +27,12 @@ async def test_nodes_are_listed_and_found_by_id_or_name(service: FakeService) ->
 
 
 async def test_duplicate_node_name_is_ambiguous(service: FakeService) -> None:
-    service.node_views.append(node_view(12, "worker-a"))
+    service.nodes_by_id[12] = node_view(12, "worker-a")
     status, payload = await service.call("GET", "/v1/nodes/worker-a")
     assert (status, payload["error"]["code"]) == (409, "ambiguous")
     assert "8 (worker), 12 (worker)" in payload["error"]["message"]
     assert (await service.call("GET", "/v1/nodes/12"))[0] == 200
-    service.node_views[-1] = node_view(12, "worker-a", ["scheduler"])
+    service.nodes_by_id[12] = node_view(12, "worker-a", ["scheduler"])
     status, node = await service.call("POST", "/v1/nodes/worker-a/drain", None, ROOT)
     assert (status, node["node_id"]) == (200, 8), "only a worker can be drained"
 
@@ -79,8 +79,7 @@ async def test_forget_endpoint_removes_node_only_if_its_state_is_lost(service: F
     assert (await service.call("POST", "/v1/nodes/worker-a/forget", None, ALICE))[0] == 403
     status, payload = await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT)
     assert (status, payload["error"]["code"]) == (409, "conflict")
-    view = service.nodes_by_id[8] = msgspec.structs.replace(service.nodes_by_id[8], state="lost")
-    service.node_views[1] = view
+    service.nodes_by_id[8] = msgspec.structs.replace(service.nodes_by_id[8], state="lost")
     status, node = await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT)
     assert (status, node["name"]) == (200, "worker-a")
     assert (await service.call("POST", "/v1/nodes/worker-a/forget", None, ROOT))[0] == 404
@@ -90,10 +89,9 @@ async def test_forget_endpoint_removes_both_scheduler_and_worker_with_given_name
     for node_id, roles in ((21, ["scheduler"]), (22, ["worker"])):
         view = msgspec.structs.replace(service.nodes_by_id[8], node_id=node_id, name="old", roles=roles, state="lost")
         service.nodes_by_id[node_id] = view
-        service.node_views.append(view)
     assert (await service.call("POST", "/v1/nodes/old/forget", None, ROOT))[0] == 200
     assert service.audited[-1][1].audit_note == "forgot old: 22 (worker), 21 (scheduler)"
-    assert "old" not in [view.name for view in service.node_views]
+    assert "old" not in [view.name for view in service.nodes_by_id.values()]
 
 
 async def test_queue_update_preserves_unspecified_settings(service: FakeService) -> None:

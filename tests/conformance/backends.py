@@ -43,6 +43,7 @@ class FakeBackend:
     def __init__(self, daemon):
         self.socket = daemon.path
         self.command_env = {}
+        self.held_call = {"type": "hold"}
         self._daemon = daemon
         # The fake filters events, but does not produce them.
         daemon.service.event_views = [EventView(kind, 1.0, node_id=ARM) for kind in ("node.drained", "node.resumed")]
@@ -57,13 +58,12 @@ class FakeBackend:
         self._daemon.write(text)
 
     def release(self):
-        self._daemon.release()
+        self._daemon.release("released")
 
     def add_stopped_worker(self, name):
         service = self._daemon.service
         view = replace(service.nodes_by_id[ARM], node_id=ARM + 1, name=name, state="stopped")
         service.nodes_by_id[view.node_id] = view
-        service.node_views.append(view)
 
 
 class RealCluster(Cluster):
@@ -89,6 +89,7 @@ class RealBackend:
     def __init__(self, cluster, controls):
         self.socket = cluster.head.socket
         self.command_env = {"PATH": f"{cluster.programs}:/usr/bin:/bin", "CONTROLS": str(controls)}
+        self.held_call = {"type": "hold", "params": {"controls": str(controls)}}
         self._cluster = cluster
         self._controls = controls
 
@@ -107,7 +108,7 @@ class RealBackend:
         draft.rename(self._controls / "output")
 
     def release(self):
-        """Make the held commands exit with code 0."""
+        """Make the held commands exit with code 0, and the held calls return "released"."""
         (self._controls / "release").touch()
 
     def add_stopped_worker(self, name):

@@ -21,6 +21,13 @@ def test_running_command_is_terminated(api, backend):
     assert column(api.show(task_id)["attempts"], "outcome") == ["signal"]
 
 
+def test_running_handler_is_terminated(api, backend):
+    task_id = api.start(**backend.held_call)
+    backend.wait_until_held()
+    assert api.cancel(task_id) == [task_id]
+    assert pick(api.wait(task_id), "state", "signal", "result") == ("cancelled", 15, None)
+
+
 def test_command_that_ignores_sigterm_is_cancelling_until_it_exits(api, backend):
     task_id = api.start("stubborn", grace="1h")
     backend.wait_until_held()

@@ -1,4 +1,7 @@
-"""Fails if the fake has a method that this suite does not run, and that is not listed here with a reason."""
+"""Fails if the fake has a method that this suite does not run, and that is not listed here with a reason.
+
+It sees methods, not branches. In particular, the suite talks only to a leader, so a fake follower is never compared.
+"""
 
 import json
 import subprocess

@@ -48,9 +48,19 @@ def test_released_dependent_still_waits_for_its_start_time(api, start):
     assert api.show(dependent)["due"] is not None
 
 
-def test_dependent_of_array_waits_for_all_its_tasks(api, backend):
+def test_dependent_of_array_runs_after_its_tasks_succeed(api, backend):
     array = api.submit("hold", array={"numbers": "1-2"})
     dependent = api.submit("true", after=[array])
+    assert api.state(dependent) == "waiting"
+    backend.release()
+    assert api.wait(dependent)["state"] == "succeeded"
+
+
+def test_dependent_of_array_still_waits_after_one_task_has_finished(api, backend):
+    array = api.submit("hold", array={"numbers": "1-2"})
+    dependent = api.submit("true", after=[f"any:{array}"])
+    (cancelled,) = api.cancel(f"{array}.1")
+    api.wait(cancelled)
     assert api.state(dependent) == "waiting"
     backend.release()
     assert api.wait(dependent)["state"] == "succeeded"

@@ -74,3 +74,10 @@ def test_failing_task_uses_all_its_retries(api):
 def test_finished_task_is_kept_for_a_week_and_failed_call_for_longer(api, task, is_retained):
     shown = api.show(api.run(**task))
     assert pick(shown, "safe_until", "retained") == (shown["changed"] + WEEK_S, is_retained)
+
+
+def test_handler_has_no_result_until_it_returns(api, backend):
+    task_id = api.start(**backend.held_call)
+    assert pick(api.show(task_id), "state", "finished") == ("running", None)
+    backend.release()
+    assert pick(api.wait(task_id), "state", "exit_code", "result") == ("succeeded", None, "released")

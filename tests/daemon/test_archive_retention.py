@@ -257,4 +257,5 @@ async def test_purge_is_skipped_but_stays_due_while_state_is_lost(lab, monkeypat
 async def test_failed_purge_is_tried_again_after_the_full_interval(lab, monkeypatch, error):
     retention = lab.running[0].retention
     monkeypatch.setattr(retention, "purge", AsyncMock(side_effect=error))
+    monkeypatch.setattr(retention, "interval_s", lambda default_s: 1.0)  # as with a short `finished_age_max`
     assert await retention.purge_once(is_state_lost=lambda: False) == PURGE_S

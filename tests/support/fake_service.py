@@ -195,7 +195,6 @@ class FakeService:
         self.watches: list[FakeWatch] = []
         self.has_waiter = asyncio.Event()  # Set when a request waits for a task.
         self.nodes_by_id: dict[int, NodeView] = {7: node_view(7, "head", ["scheduler"]), 8: node_view(8, "worker-a")}
-        self.node_views: list[NodeView] = list(self.nodes_by_id.values())
         self.wrong_params: dict[str, str] = {}
         self.defaults: dict[str, HandlerDefaults] = {}
         self.submit_error: TaskdError | None = None
@@ -321,8 +320,7 @@ class FakeService:
         self._change(task_id, change)
 
     def change_node(self, node_id: int, **fields: Any) -> None:
-        view = self.nodes_by_id[node_id]
-        self.node_views[self.node_views.index(view)] = self.nodes_by_id[node_id] = replace(view, **fields)
+        self.nodes_by_id[node_id] = replace(self.nodes_by_id[node_id], **fields)
 
     def _change(self, task_id: str, change: Callable[[Record], TaskState]) -> None:
         row = self.stored[raw_id(task_id)]
@@ -490,7 +488,7 @@ class FakeService:
     async def forget(self, node_id: int) -> None:
         if _is_connected(self.nodes_by_id[node_id]):
             raise Conflict("the node is connected: stop taskd there first")
-        self.node_views.remove(self.nodes_by_id.pop(node_id))
+        del self.nodes_by_id[node_id]
 
     async def rows(self, ids: list[bytes]) -> list[TaskRow]:
         assert len(ids) <= 1000
@@ -628,10 +626,10 @@ class FakeService:
         return [LimitView("matlab", 5, {"alice": 2, "bob": 3})]
 
     def nodes(self) -> list[NodeView]:
-        return self.node_views
+        return list(self.nodes_by_id.values())
 
     def running_on(self, node_id: int) -> list[NodeTask]:
-        return next((view.tasks for view in self.node_views if view.node_id == node_id), [])
+        return next((view.tasks for view in self.nodes_by_id.values() if view.node_id == node_id), [])
 
     def is_offline(self, node_id: int) -> bool:
         return False

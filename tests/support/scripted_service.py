@@ -80,7 +80,6 @@ class ScriptedService(FakeService):
         super().__init__()
         self.node_id = HEAD
         self.nodes_by_id = {HEAD: _HEAD, ARM: _ARM}
-        self.node_views = [_HEAD, _ARM]
         self.explanations: list[dict[str, Any]] = []  # fields of the next explanations; the last repeats
         self.durabilities: list[Literal["local", "replicated"]] = ["replicated"]  # likewise, per submission
         self.event_views: list[EventView] = []  # Every subscriber receives those that pass its filter.
