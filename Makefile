@@ -57,7 +57,7 @@ $(error unknown suite: $(filter-out $(ALL_SUITES),$(SUITES)); see `make list-sui
 endif
 
 # What `make test-queue` runs. `test` and `test-daemons` include the simulator.
-QUEUE_SUITES = check test-postgres test test-php test-daemons test-queue-faults test-queue-guides
+QUEUE_SUITES = check test test-php test-postgres test-daemons test-queue-faults test-queue-guides
 
 # What `make test-sample` runs: always the same tests, so that a failure points at the change.
 SAMPLE = \
@@ -142,19 +142,20 @@ clean: ## Remove build output, caches and the virtual environment
 test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules ## A fixed sample of the slow suites (3 min)
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
-# Continues after a failure, and reuses no result. The first two suites leave a core free for the last one's executable.
-test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (33 min; root, .ci/setup)
+# Continues after a failure, and reuses no result. `check` leaves a core free to build the last suite's executable.
+test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (under 30 min; root, .ci/setup)
 	@$(MAKE) --silent executables & trap wait EXIT; $(GATE) --fresh $(QUEUE_SUITES)
 
 test-queue-faults: $(VENV)/.develops
 	$(BIN)/pytest -n $(FAULT_TEST_JOBS) --maxschedchunk 1 -r sEf -m sample -k test_calls tests/faults $(ARGS)
 
+# The omitted test runs 5,000 chains through crashes and a two-minute outage. It is part of test-deploy.
 test-queue-guides: executables | $(VENV)/.builds $(VENV)/.develops
-	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf \
+	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf -k 'not php_outage' \
 		tests/install/deploy/test_php.py tests/install/deploy/test_readme.py $(ARGS)
 
 # Continues after a failure, and skips the suites that have already passed with the same inputs.
-test-all: ## The release gate: every suite, or those in SUITES="…" (160 min)
+test-all: ## The release gate: every suite, or those in SUITES="…" (hours)
 	@$(GATE) $(SUITES)
 
 test-weekly: ## The release gate, with exhaustive matrices instead of samples
@@ -182,7 +183,7 @@ test-php: $(VENV)/.develops ## The PHP package (1 min; PHP, Composer, PHPUnit, n
 
 # Skipped without PostgreSQL.
 test-postgres: $(VENV)/.develops ## The PostgreSQL store and forwarder (2 min; PostgreSQL)
-	$(PYTEST_BY_FILE) -n $(TEST_JOBS) tests/postgres $(ARGS)
+	$(BIN)/pytest -n $(SLOW_TEST_JOBS) --maxschedchunk 1 -r sEf tests/postgres $(ARGS)
 
 # One at a time, each process, disk, port and service disappears, hangs, fills up, is damaged or flaps.
 test-faults: $(VENV)/.develops ## Faults in processes, disks and ports (root, bindfs)
