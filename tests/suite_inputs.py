@@ -14,7 +14,7 @@ import os
 import re
 import subprocess
 import tomllib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import cache
 from itertools import filterfalse
 from pathlib import Path, PurePath
@@ -54,6 +54,8 @@ _WITH_OWN_DOCS = {"tests/projects/test_file_sets.py", "tests/worker/supervisor/t
 _TEST_SELECTION = "tests/support/queue_tests.py"  # It names tests without reading them, and every suite imports it.
 _PATH_FUNCTIONS = {"Path", "glob", "join", "joinpath", "rglob", "with_name"}
 
+type _References = Callable[[str], frozenset[str]]  # the files that a Python file imports or names
+
 
 def inputs_digest(suite: str) -> str | None:
     """Hash the names, executable bits and contents of a suite's inputs. Return None outside a git checkout."""
@@ -85,16 +87,17 @@ def inputs_of(suite: str, files: set[str]) -> set[str]:
     # The package imports nothing from the rest of the repository, and names pages of the manual only in messages.
     candidates = frozenset(name for name in files if not name.startswith("taskd/"))
     entry_files = set().union(*entries)
+    references = cache(lambda name: _referenced_files(name, Path(name).read_bytes(), candidates))
     try:
         if suite in ("test-daemons", "test-slow"):
-            entry_files = _slow_test_modules(entry_files, candidates)
-        reached = _reach(entry_files, candidates)
+            entry_files = _slow_test_modules(entry_files, candidates, references)
+        reached = _reach(entry_files, references)
     except OSError, SyntaxError:
         return files
     return reached | set(filterfalse(SELECTIVE.fullmatch, files))
 
 
-def _slow_test_modules(names: set[str], candidates: frozenset[str]) -> set[str]:
+def _slow_test_modules(names: set[str], candidates: frozenset[str], references: _References) -> set[str]:
     """The test modules that pytest collects and that can contain a slow test, by the rules in conftest.py."""
     settings = tomllib.loads(Path("pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
     code = fnmatch.filter(candidates - {"tests/conftest.py"}, "tests/*.py")
@@ -104,18 +107,18 @@ def _slow_test_modules(names: set[str], candidates: frozenset[str]) -> set[str]:
         path = PurePath(name)
         is_collected = not any(fnmatch.filter(path.parent.parts, pattern) for pattern in settings["norecursedirs"])
         is_quick = any(map(path.is_relative_to, settings["testpaths"]))
-        if is_collected and (not is_quick or marking & _reach({name}, candidates)):
+        if is_collected and (not is_quick or marking & _reach({name}, references)):
             modules.add(name)
     return modules
 
 
-def _reach(entry_files: set[str], candidates: frozenset[str]) -> set[str]:
+def _reach(entry_files: set[str], references: _References) -> set[str]:
     reached = set(entry_files)
     pending = list(reached)
     while pending:
         name = pending.pop()
         if name.endswith(".py"):
-            found = _referenced_files(name, Path(name).read_bytes(), candidates)
+            found = references(name)
             pending += found - reached
             reached |= found
     return reached
