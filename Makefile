@@ -105,7 +105,7 @@ check: $(VENV)/.develops $(WEB)/node_modules ## Lint, and check formatting, type
 		else echo "actionlint is not installed: skipped"; [ -z "$(STRICT)" ]; fi
 
 # The tests that need no daemon, the simulator, and the main path on a real cluster.
-test: $(VENV)/.develops ## Run the main test suite (3 min)
+test: $(VENV)/.develops ## Run the main test suite (4 min)
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m 'not slow' $(ARGS)
 
 format: $(VENV)/.develops ## Format the code and the Markdown
@@ -143,7 +143,7 @@ test-sample: executables | $(VENV)/.builds $(VENV)/.browses $(WEB)/node_modules 
 	$(PYTEST_BY_FILE) -n $(TEST_JOBS) -m slow $(SAMPLE) $(ARGS)
 
 # Continues after a failure, and reuses no result. `check` leaves a core free to build the last suite's executable.
-test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (under 30 min; root, .ci/setup)
+test-queue: $(VENV)/.develops $(VENV)/.builds ## The gate for changes to the service queue (30 min; root, .ci/setup)
 	@$(MAKE) --silent executables & trap wait EXIT; $(GATE) --fresh $(QUEUE_SUITES)
 
 test-queue-faults: $(VENV)/.develops
@@ -169,10 +169,10 @@ coverage: $(VENV)/.develops ## Run test-all, and list untested lines
 	$(BIN)/python -m tests.line_coverage $(GATE) --fresh $(SUITES)
 
 # These two share the slow tests.
-test-daemons: $(VENV)/.develops ## The queue on real daemons, and all mutants (13 min)
+test-daemons: $(VENV)/.develops ## The queue on real daemons, and all mutants (15 min)
 	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and queue and not browser' tests $(ARGS)
 
-test-slow: $(VENV)/.develops $(VENV)/.builds executables ## The batch features and the installed service (35 min)
+test-slow: $(VENV)/.develops $(VENV)/.builds executables ## The batch features and the installed service (55 min)
 	$(PYTEST_BY_FILE) -n $(SLOW_TEST_JOBS) -m 'slow and not queue and not browser' tests $(ARGS)
 
 # Runs the package's own tests, and then the guide and the example behind nginx and php-fpm.
@@ -194,7 +194,7 @@ test-applications: $(VENV)/.applications ## Django, FastAPI, Optuna and others (
 	$(BIN)/pytest -r sEf tests/applications $(ARGS)
 
 # Skipped without chromium.
-test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a browser (2 min; chromium)
+test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a browser (7 min; chromium)
 	$(BIN)/pytest -r sEf -m browser tests/dashboard $(ARGS)
 
 # Skipped without QEMU (exit code 77).
