@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from taskd.util.system import failpoints
-from tests.support.cluster import Daemon, eventually, eventually_reaches
+from tests.support.cluster import Daemon, eventually_reaches
 from tests.support.lan import Lan, lan, lan_skip_reason
 from tests.support.replicas import Replicas, replicas
 
@@ -24,7 +24,7 @@ def run_sweep_with_failovers(cluster: Replicas, count: int, crashes: int) -> Non
     worker, leader = cluster.workers[0], cluster.schedulers[0]
     array = cluster.history.sweep(leader, count)
     for crash in range(1, crashes + 1):
-        eventually(lambda due=count * crash // (crashes + 1): succeeded(worker, array) >= due, 600)  # type: ignore[misc]
+        eventually_reaches(lambda: succeeded(worker, array), count * crash // (crashes + 1))
         leader.kill()
         cluster.wait_leader(2, *cluster.schedulers[1:], *cluster.workers)
         leader.start()

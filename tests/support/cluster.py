@@ -83,8 +83,12 @@ def eventually[Value](check: Callable[[], Value], timeout_s: float = START_TIMEO
 
 def eventually_reaches(count: Callable[[], int], goal: int) -> None:
     """Poll `count` until it is at least `goal`. Fail only if it stalls, because a busy machine makes slow progress."""
-    while (reached := count()) < goal:
-        eventually(lambda reached=reached: count() > reached)
+    reached, progressed_at = count(), time.monotonic()
+    while reached < goal:
+        assert time.monotonic() - progressed_at < START_TIMEOUT_S, f"stalled at {reached} of {goal}"
+        time.sleep(POLL_S_MAX)
+        if (current := count()) > reached:
+            reached, progressed_at = current, time.monotonic()
 
 
 class Daemon:

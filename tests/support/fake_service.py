@@ -629,7 +629,8 @@ class FakeService:
         return list(self.nodes_by_id.values())
 
     def running_on(self, node_id: int) -> list[NodeTask]:
-        return next((view.tasks for view in self.nodes_by_id.values() if view.node_id == node_id), [])
+        view = self.nodes_by_id.get(node_id)
+        return [] if view is None else view.tasks
 
     def is_offline(self, node_id: int) -> bool:
         return False
