@@ -21,14 +21,14 @@ import sysconfig
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
-from threading import Timer
 
 from tests.guest.disk import make_disk
 from tests.support.machine import boot_skip_reason, debian_root
 
 ROOT = Path(__file__).parents[2]
 CACHE = ROOT / ".guest"
-TIMEOUT_S = 3600
+INITRAMFS_TIMEOUT = "20m"
+SERVICE_TIMEOUT = "1h"
 MEMORY_MIB = 1024
 ACCELERATOR = "tcg"  # Software emulation works anywhere; TASKD_GUEST_ACCELERATOR=kvm is faster where available.
 SKIPPED = 77  # Exit code if the guest cannot run here.
@@ -49,6 +49,7 @@ mount -t tmpfs -o mode=1777 tmpfs /tmp
 mount -t cgroup2 cgroup2 /sys/fs/cgroup
 mkdir -p /var && ln -s /tmp /var/tmp
 ln -s /proc/self/fd /dev/fd; ln -s /proc/self/fd/1 /dev/stdout; ln -s /proc/self/fd/2 /dev/stderr
+echo "the guest has booted"
 export PATH=/bin HOME=/root PYTHONDONTWRITEBYTECODE=1
 cd /taskd
 {python} -P -c 'import sys; sys.path.append("/taskd"); from tests.guest.inside import main; main()'
@@ -75,7 +76,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="taskd-guest-") as directory:
         arguments = " ".join(sys.argv[1:])
         if not arguments and (
-            code := _boot(qemu, kernel, ["-initrd", str(_build_initramfs(Path(directory), busybox))])
+            code := _boot(qemu, kernel, INITRAMFS_TIMEOUT, ["-initrd", str(_build_initramfs(Path(directory), busybox))])
         ):
             return code
         debian = boot_skip_reason() or debian_root()
@@ -90,7 +91,7 @@ def main() -> int:
             "-device",
             "nvme,drive=disk,serial=1",
         ]
-        return _boot(qemu, kernel, disk, "root=/dev/nvme0n1 rw rootwait systemd.unit=tests.service")
+        return _boot(qemu, kernel, SERVICE_TIMEOUT, disk, "root=/dev/nvme0n1 rw rootwait systemd.unit=tests.service")
 
 
 def _require_program(name: str, package: str) -> str:
@@ -227,16 +228,16 @@ def _padded(data: bytes) -> bytes:
 # -- The guest ---------------------------------------------------------------------------------------------------------
 
 
-def _boot(qemu: str, kernel: Path, devices: list[str], parameters: str = "") -> int:
+def _boot(qemu: str, kernel: Path, timeout: str, devices: list[str], parameters: str = "") -> int:
     accelerator = os.environ.get("TASKD_GUEST_ACCELERATOR", ACCELERATOR)
     command = [
+        "timeout", "--verbose", "--foreground", "--kill-after=10s", timeout,
         qemu, "-accel", accelerator, "-cpu", "Nehalem", "-m", str(MEMORY_MIB), "-smp", "2", "-nographic", "-no-reboot",
         "-nodefaults", "-serial", "stdio", "-kernel", str(kernel), *devices,
         "-append", f"console=ttyS0 quiet loglevel=2 panic=-1 mitigations=off {parameters}",
     ]  # fmt: skip
     code = 1
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as guest:
-        killer = _kill_later(guest)
         assert guest.stdout is not None
         for raw in guest.stdout:
             line = _ESCAPE.sub("", raw.decode(errors="replace")).rstrip()
@@ -244,17 +245,9 @@ def _boot(qemu: str, kernel: Path, devices: list[str], parameters: str = "") -> 
                 code = int(line.split()[-1])
             else:
                 print(line, flush=True)
-        killer.cancel()
     if code and guest.returncode:
         print(f"the guest exited with {guest.returncode}")
     return code
-
-
-def _kill_later(guest: subprocess.Popen[bytes]) -> Timer:
-    timer = Timer(TIMEOUT_S, guest.kill)
-    timer.daemon = True
-    timer.start()
-    return timer
 
 
 if __name__ == "__main__":

@@ -261,7 +261,8 @@ def main() -> None:
     """Run the tests in a delegated cgroup and exit with pytest's exit code."""
     enter_delegated_cgroup()
     arguments = [
-        "-q",
+        "--verbose",  # The host copies whole lines.
+        "--no-header",  # The header needs package metadata that the guest lacks.
         "-c",
         "/dev/null",
         "--rootdir",
@@ -272,5 +273,5 @@ def main() -> None:
         "no:cacheprovider",
         "--noconftest",
     ]
-    arguments += ["--tb=short", "--durations=5"]
+    arguments += ["--tb=short", "--durations=5", "-o", "faulthandler_timeout=180"]
     sys.exit(pytest.main([*arguments, "--import-mode=importlib", "-W", "ignore", __file__]))
