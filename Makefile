@@ -198,11 +198,11 @@ test-web: $(VENV)/.browses $(WEB)/node_modules ## The dashboard in a browser (7 
 	$(BIN)/pytest -r sEf -m browser tests/dashboard $(ARGS)
 
 # Skipped without QEMU (exit code 77).
-test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (20 min; QEMU)
+test-guest: $(VENV)/.develops ## Cgroup limits and full memory in a VM (30 min; QEMU)
 	@$(BIN)/python -m tests.guest $(ARGS); code=$$?; [ $$code = 77 ] && [ -z "$(STRICT)" ] || exit $$code
 
 # Also adds, upgrades and removes nodes, and rotates the key, on booted machines with sshd.
-test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (50 min; root, micromamba)
+test-deploy: executables | $(VENV)/.builds $(VENV)/.develops ## The guides and installations (65 min; root, micromamba)
 	$(BIN)/pytest -n $(TEST_JOBS) --dist loadgroup -r sEf tests/install/deploy $(ARGS)
 
 # The other suites use the Python of .python-version. This one uses the newest, from conda-forge.
